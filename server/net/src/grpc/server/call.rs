@@ -35,11 +35,11 @@ use super::call_log::CallLog;
 use super::class::{Class, lasting_bytes};
 use super::gateway_holder::{GatewayHolder, unless_evicted};
 use super::handlers::NewHandlers;
-use super::large_response::LargeResponse;
+use super::large_response::{LONG_READ_BYTES, LargeResponse};
 use super::outgoing::{Outgoing, Responses, finish, reserve_chunk};
 use super::plain_request::PlainRequest;
 use super::receiver::{RequestReceiver, gathering};
-use super::unary::{Execution, LONG_READ_BYTES};
+use super::unary::Execution;
 use super::wire;
 use super::{Options, Stop};
 use crate::grpc::frame::{Frames, HEADER_BYTES};
@@ -186,18 +186,18 @@ async fn send_parts(
         let _permit = if execution.memory.is_none() { account.long_reads.acquire().await.ok() } else { None };
         let waiter = execution.waiter();
         let bytes = LONG_READ_BYTES.min(message_bytes as usize);
-        let (large, memory) = match execution.memory {
+        let (mut large, memory) = match execution.memory {
             Some(reserved) => *reserved,
             None => LargeResponse::begin(Rc::clone(&account), bytes, waiter).await?,
         };
+        large.charge_position(position_bytes);
         outgoing.borrow_mut().large = Some(Rc::new(large));
-        let position_memory = account.responses.charge(position_bytes);
-        Ok((next_part(&account, parts).await?, memory, position_memory))
+        Ok((next_part(&account, parts).await?, memory))
     });
     let first = pin!(crate::overload::unless_evicted(account.responses.budget(), first));
     let first = pin!(account.responses.budget().slow_readers().unless_evicted(first));
     let first = run_cancelable(first, &mut deadline, poll_gone).await;
-    let ((mut part, mut rest), mut memory, _position_memory) = match first {
+    let ((mut part, mut rest), mut memory) = match first {
         Some(Ok(first)) => first,
         Some(Err(status)) => {
             recorder.end(&status);

@@ -23,13 +23,16 @@ use super::backlog::Backlog;
 use crate::overload::{self, Progress, eviction};
 use crate::rope::Rope;
 
+/// The memory for a long read: a whole response, or two chunks of a longer one.
+pub(super) const LONG_READ_BYTES: usize = 1 << 20;
 /// A chunk of more than twice this size is copied into pieces of this size. h2 keeps the piece that it is writing even
 /// after a reset, and a slice would keep the whole chunk.
 const PIECE_BYTES: usize = 32 << 10;
 /// A chunk is charged in advance with at most this size or twice that of the chunk before, whatever it might take.
 const ESTIMATE_BYTES_MAX: usize = 4 << 20;
-/// A response gives up its part of the overdraft if its client takes this long for a chunk.
-const OVERDRAFT_STALL_MAX: Duration = Duration::from_secs(1);
+/// A response gives up its part of the overdraft if its client takes this long for a chunk. If it must be evicted,
+/// that has happened by then.
+const OVERDRAFT_STALL_MAX: Duration = Duration::from_secs(2);
 /// Resets the stream of a stalled client. gRPC reports it as ResourceExhausted, which clients do not retry.
 pub(super) const EVICTED: Reason = Reason::ENHANCE_YOUR_CALM;
 
@@ -65,6 +68,8 @@ pub(super) struct LargeResponse {
     backlog: Arc<Backlog>,
     total_bytes: Cell<usize>,
     last_chunk_bytes: Cell<usize>,
+    /// What the response keeps between its chunks. A transaction's position may be many times as large as those.
+    position: Reservation,
     /// Set if the last reservation has overdrawn the budget.
     overdraft: RefCell<Option<Reservation>>,
 }
@@ -79,6 +84,7 @@ impl LargeResponse {
             backlog: Arc::default(),
             total_bytes: Cell::new(0),
             last_chunk_bytes: Cell::new(0),
+            position: account.responses.charge(0),
             overdraft: RefCell::new(None),
         }
     }
@@ -101,6 +107,11 @@ impl LargeResponse {
         Ok((large, memory))
     }
 
+    /// Charges the memory that the response keeps until its end.
+    pub(super) fn charge_position(&mut self, bytes: usize) {
+        self.position.resize(bytes);
+    }
+
     async fn reserve(&self, bytes: usize) -> Reservation {
         let Account { responses, lasting, .. } = &*self.account;
         // A transaction holds much between its chunks, so a few must finish instead of all taking turns.
@@ -112,11 +123,14 @@ impl LargeResponse {
         // The calls that wait here may themselves have filled the budget: those of thousands of connections, large
         // transactions, or writes, whose wait never times out.
         let may_overdraw = self.waiter != Waiter::Read || is_scarce(lasting.pool());
+        // A turn in the budget's queue waits for only a part of so much, so several could exceed the budget at once.
+        let budget = responses.budget();
+        let fits = bytes <= budget.turn_bytes_max() || budget.used() + bytes <= budget.limit();
         let reserve = async {
             tokio::select! {
                 biased;
-                memory = responses.reserve(bytes) => memory,
-                overdraft = responses.budget().overdraft().reserve(bytes), if may_overdraw => {
+                memory = responses.reserve(bytes), if fits || !may_overdraw => memory,
+                overdraft = budget.overdraft().reserve(bytes), if may_overdraw => {
                     self.overdraft.replace(Some(overdraft));
                     responses.charge(bytes)
                 }
@@ -173,15 +187,22 @@ impl LargeResponse {
         }
     }
 
+    fn progress(&self) -> Progress {
+        let unwritten_bytes = self.backlog.bytes();
+        let written_bytes = self.total_bytes.get() - unwritten_bytes;
+        let position_bytes = self.position.bytes();
+        Progress {
+            // A response that holds as much as several lists must move as fast as they do together.
+            moved_bytes: written_bytes / (1 + position_bytes / LONG_READ_BYTES),
+            held_bytes: if unwritten_bytes == 0 { 0 } else { unwritten_bytes + position_bytes },
+        }
+    }
+
     async fn unless_evicted<F: Future>(&self, wait: F) -> Result<F::Output, Evicted> {
-        let progress = || {
-            let held_bytes = self.backlog.bytes();
-            Progress { moved_bytes: self.total_bytes.get() - held_bytes, held_bytes }
-        };
         tokio::select! {
             biased;
             output = wait => Ok(output),
-            () = eviction(&self.account.responses, progress) => {
+            () = eviction(&self.account.responses, || self.progress()) => {
                 log::warn!("ended a large response that its client does not read, because others need the memory");
                 Err(Evicted)
             }
@@ -201,6 +222,15 @@ mod tests {
         let account = Account::new(&Pools::new(256 << 20), None);
         let _response = LargeResponse::begin(Rc::clone(&account), 1 << 20, Waiter::Read).await.unwrap();
         assert!(account.can_pause());
+    }
+
+    #[tokio::test]
+    async fn only_one_huge_transaction_exceeds_the_budget() {
+        let pools = Pools::new(256 << 20);
+        let _calls = pools.budget().charge(pools.budget().limit() / 2);
+        let begin =
+            |_| LargeResponse::begin(Account::new(&pools, None), 50 << 20, Waiter::Write).now_or_never();
+        assert_eq!(Vec::from_iter((0..3).filter_map(begin)).len(), 1);
     }
 
     #[tokio::test]

@@ -18,7 +18,7 @@ use h2::RecvStream;
 use tokio::task::JoinSet;
 use trilith_process::runtime::Tokio;
 use trilith_rpc::blocking;
-use trilith_rpc::holder::FREE_BYTES;
+use trilith_rpc::holder::{FREE_BYTES, Holder};
 use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{self, Code, Status};
@@ -38,6 +38,32 @@ const SMALL_BYTES_MAX: usize = 2 * NARROW_WINDOW_BYTES;
 const IDLE_DIVISOR: usize = 32;
 /// A client sends its streams in turn. So the input of the others counts as an upload's progress, up to this much.
 const ROUND_BYTES_MAX: usize = 16 << 20;
+/// A stream with at most this much input that its handler does not take is never evicted for it.
+const KEPT_UNREAD_BYTES_MAX: usize = 1 << 10;
+
+/// Input that a handler does not take, usually because the client does not read the responses.
+struct StalledInput {
+    bytes: Rc<Cell<usize>>,
+    /// Completes when others need its memory.
+    eviction: Pin<Box<dyn Future<Output = ()>>>,
+}
+
+impl StalledInput {
+    fn new(account: &Account) -> StalledInput {
+        let bytes = Rc::new(Cell::new(0));
+        let latest = Rc::clone(&bytes);
+        // Only the stream's own input counts, so it is compared with other stalled transfers by itself.
+        let alone = Holder::new(account.calls.budget());
+        let progress = move || Progress { moved_bytes: 0, held_bytes: latest.get() };
+        StalledInput { bytes, eviction: Box::pin(async move { eviction(&alone, progress).await }) }
+    }
+}
+
+impl fmt::Debug for StalledInput {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.bytes.fmt(formatter)
+    }
+}
 
 /// The input of a stream that its handler has not taken.
 #[derive(Debug)]
@@ -50,6 +76,8 @@ pub(super) struct Inbox {
     taken_bytes: usize,
     /// This stream's part of the connection's withheld bytes.
     withheld_bytes: usize,
+    /// Set from when input is left unread until the handler takes some.
+    stalled: Option<StalledInput>,
 }
 
 impl Inbox {
@@ -72,6 +100,10 @@ impl Inbox {
         // Requests in gRPC have no trailers, but h2 would keep any that a client sends.
         let _ = self.body.poll_trailers(cx);
 
+        if self.poll_eviction(cx).is_ready() {
+            log::warn!("ended a stream whose requests pile up, because others need the memory");
+            return Err(status::TOO_MANY_REQUESTS);
+        }
         if !self.withhold(self.taken_bytes + self.unread.len()) {
             return Ok(());
         }
@@ -86,6 +118,18 @@ impl Inbox {
             self.unread.capacity() == before || calls.may_receive(calls.held(), self.unread.len())
         };
         if has_room { Ok(()) } else { Err(status::TOO_MANY_REQUESTS) }
+    }
+
+    /// Ready if the unread input must give way. An upload that waits for memory has its own rules.
+    fn poll_eviction(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.unread.len() <= KEPT_UNREAD_BYTES_MAX || self.account.uploads.is_waiting(self.stream()) {
+            self.stalled = None;
+            return Poll::Pending;
+        }
+
+        let stalled = self.stalled.get_or_insert_with(|| StalledInput::new(&self.account));
+        stalled.bytes.set(self.unread.capacity());
+        stalled.eviction.as_mut().poll(cx)
     }
 
     /// Sets the withheld bytes. Returns whether they have grown.
@@ -121,6 +165,7 @@ impl Inbox {
             (self.unread, self._memory) = Default::default();
         }
         self.taken_bytes = chunk.len();
+        self.stalled = None;
         Poll::Ready(Some(Ok(chunk)))
     }
 }
@@ -239,9 +284,15 @@ impl RequestReceiver {
         account: Rc<Account>,
         admission: Admission,
     ) -> RequestReceiver {
-        let (unread, _memory, taken_bytes, withheld_bytes) = Default::default();
-        let inbox =
-            Inbox { body, account: Rc::clone(&account), unread, _memory, taken_bytes, withheld_bytes };
+        let inbox = Inbox {
+            body,
+            account: Rc::clone(&account),
+            unread: VecDeque::new(),
+            _memory: None,
+            taken_bytes: 0,
+            withheld_bytes: 0,
+            stalled: None,
+        };
         let (inbox, memory) = (Rc::new(inbox.into()), account.calls.charge(0));
         RequestReceiver {
             inbox,

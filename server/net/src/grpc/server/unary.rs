@@ -21,22 +21,21 @@ use trilith_rpc::status::{self, Code, Status};
 use super::account::Account;
 use super::backlog::Backlog;
 use super::class::Class;
-use super::large_response::{EVICTED, LargeResponse, Waiter};
+use super::large_response::{EVICTED, LONG_READ_BYTES, LargeResponse, Waiter};
 use super::tables::Slots;
 use super::txn_size::TxnSize;
 use super::wire;
 use crate::overload::{Progress, eviction};
 use crate::rope::Rope;
 
-/// The memory for a long read: a whole response, or two chunks of a longer one.
-pub(super) const LONG_READ_BYTES: usize = 1 << 20;
 /// A response up to this size goes to h2 in one piece, and is never reset.
 const SMALL_RESPONSE_BYTES_MAX: usize = 128 << 10;
 /// A response is never dropped if it is at most this long.
 const KEPT_RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// The charge for a call covers a decoded transaction of this size.
 const COVERED_TXN_BYTES_MAX: usize = 2 << 10;
-/// The memory for each operation of a transaction whose response is sent in parts. Measured with nested gets.
+/// The memory for each operation of a transaction whose response is sent in parts. Nested gets and puts with `prev_kv`
+/// were measured to take less.
 const POSITION_BYTES_PER_OPERATION: usize = 1 << 10;
 /// A decoded transaction may take the budget divided by this.
 const TXN_DIVISOR: usize = 10;

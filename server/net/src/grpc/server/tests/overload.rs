@@ -47,6 +47,24 @@ impl Service {
     }
 }
 
+/// An endless response whose position takes half of the budget, like that of a huge transaction.
+#[derive(Debug)]
+struct CostlyParts;
+
+impl Parts for CostlyParts {
+    fn message_len(&self) -> u64 {
+        1 << 30
+    }
+
+    fn held_bytes(&self) -> usize {
+        2 * MIB
+    }
+
+    fn next(&mut self) -> Option<Result<Bytes, Status>> {
+        Some(Ok(vec![0; 30_000].into()))
+    }
+}
+
 impl Routes for Service {
     fn route(&self, path: &str, call: Call) {
         let Service { started, release, .. } = self.clone();
@@ -68,6 +86,7 @@ impl Routes for Service {
                 })
                 .await
             }),
+            "/t.T/Costly" => call.unary_in_parts(async |_: KeyValue| Ok(Body::Parts(Box::new(CostlyParts)))),
             "/etcdserverpb.KV/Txn" => call.unary(async |_: TxnRequest| Ok(Response::of(&pair(0)))),
             // A long read that lasts until it is released.
             "/t.T/Sort" => call.unary(async move |request: KeyValue| {
@@ -601,6 +620,37 @@ fn stalled_downloads_give_way() {
         }
         resets.dedup();
         assert_eq!(resets, [Some(h2::Reason::ENHANCE_YOUR_CALM)]);
+    });
+}
+
+#[test]
+fn a_stalled_response_gives_way_for_the_size_of_its_position() {
+    with_service(async |address, service| {
+        let mut bodies = Vec::new();
+        for _ in 0..2 {
+            let response = send(&mut connect(address).await, "/t.T/Costly", &[], request(1, 0)).await;
+            bodies.push(response.await.unwrap().into_body());
+        }
+        until(|| service.pools.budget().used() < 3 * MIB).await;
+    });
+}
+
+#[test]
+fn streams_whose_requests_pile_up_give_way() {
+    with_service(async |address, service| {
+        let budget = service.pools.budget();
+        let mut streams = Vec::new();
+        for _ in 0..20 {
+            let (response, mut stream) = connect(address).await.start("/t.T/Count", &[]).await;
+            stream.send_data(message(1000).repeat(60).into(), false).unwrap();
+            streams.push((response, stream));
+        }
+        until(|| budget.used() > 1_200_000).await;
+
+        let _others = budget.charge(3 * MIB);
+        let (ended, ..) =
+            futures_util::future::select_all(streams.iter_mut().map(|(response, _)| response)).await;
+        assert_eq!(ended.unwrap().headers()["grpc-status"], "2");
     });
 }
 

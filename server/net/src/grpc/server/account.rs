@@ -18,6 +18,7 @@ use trilith_rpc::holder::Holder;
 use trilith_rpc::lasting::{self, LastingHolder};
 use trilith_rpc::pool::{Pool, Pools, Reservation};
 use trilith_rpc::scope::Scope;
+use trilith_rpc::status::Status;
 
 use super::share::Share;
 use super::tables::{Slots, Tables};
@@ -319,6 +320,20 @@ impl Account {
         turn
     }
 
+    /// Like [`Account::drained`], for a call that has had no effect. Fails if the client reads no small response for
+    /// long: it may be waiting for this call, while the waiting calls keep the budget short.
+    pub(super) async fn drained_unless_stalled(&self) -> Result<(), Status> {
+        let mut drained = pin!(self.drained());
+        loop {
+            let sent_before = self.sent_bytes.get();
+            match overload::wait(drained.as_mut()).await {
+                Ok(_turn) => return Ok(()),
+                Err(refusal) if self.sent_bytes.get() == sent_before => return Err(refusal),
+                Err(_) => {}
+            }
+        }
+    }
+
     /// Runs work that queues in the connection's name.
     pub(super) async fn in_turn<F: Future>(&self, work: F) -> F::Output {
         let mut work = pin!(work);
@@ -339,6 +354,19 @@ mod tests {
         let accounts = Vec::from_iter((0..5120).map(|_| Account::new(&pools, None)));
         let _calls = Vec::from_iter(accounts.iter().map(|account| account.admit(0, false).unwrap()));
         assert_eq!([pools.connections.used() >> 20, pools.budget().used()], [148, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_does_not_wait_forever_for_a_client_that_does_not_read() {
+        let pools = Pools::new(256 << 20);
+        let account = Account::new(&pools, None);
+        let _unread = account.responses.charge(pools.budget().limit());
+        let start = tokio::time::Instant::now();
+        let read_once = async { account.sent_bytes.set(1) };
+
+        let (waited, ()) = tokio::join!(biased; account.drained_unless_stalled(), read_once);
+        assert_eq!(waited, Err(trilith_rpc::status::TOO_MANY_REQUESTS));
+        assert_eq!(start.elapsed().as_secs(), 20);
     }
 
     #[test]

@@ -136,7 +136,8 @@ impl Execution {
                     let begin = LargeResponse::begin(Rc::clone(account), bytes, self.waiter());
                     self.memory = Some(Box::new(Box::pin(begin).await?));
                 }
-                None => drop(Box::pin(account.drained()).await),
+                None if self.scope.has_written => drop(Box::pin(account.drained()).await),
+                None => Box::pin(account.drained_unless_stalled()).await?,
             }
         }
     }

@@ -4,7 +4,7 @@
 //! reads the history in order. Watchers of a few keys skip the revisions of all other keys, with the help of the
 //! index. Otherwise each of thousands of streams that resume would read the whole history.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::RangeInclusive;
 
 use trilith_engine::{Change, ChangeRef, Revision, StoreError};
@@ -12,6 +12,7 @@ use trilith_engine::{Change, ChangeRef, Revision, StoreError};
 use super::delivery::{Delivery, OVERHEAD_BYTES, Payload, Selector, Span};
 use super::history::History;
 use super::matcher::Matcher;
+use super::quiet::QuietRevisions;
 
 /// A round ends before the next revision once it has read this many changes, which takes about a millisecond, or this
 /// many bytes. It leaves a revision that would take it beyond twice its limits to the next round.
@@ -32,7 +33,7 @@ const ROUND_SEARCHED_ENTRIES_MAX: usize = 64 << 10;
 const SEEK_ENTRIES: usize = 8;
 
 /// The part of a lagging watcher that a round needs.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct RoundWatcher {
     pub(super) watch_id: i64,
     pub(super) serial: u64,
@@ -94,8 +95,35 @@ impl Round {
         total.saturating_sub(self.searched_entries).min(ROUND_SEARCHED_ENTRIES_MAX)
     }
 
-    /// Runs the round, from the oldest revision that a watcher needs. Finds about `bytes_max` at most.
-    pub(super) fn run(&self, history: &impl History, bytes_max: usize) -> Result<RoundResult, StoreError> {
+    /// Runs the round, from the oldest revision that a watcher needs. Finds about `bytes_max` at most. Skips the
+    /// revisions that `quiet` rules out, and adds to them.
+    pub(super) fn run(
+        &self,
+        history: &impl History,
+        quiet: &QuietRevisions,
+        bytes_max: usize,
+    ) -> Result<RoundResult, StoreError> {
+        // As in etcd, a watcher that starts at a compacted revision ends, however quiet that was.
+        let readable = history.compact_revision()..=history.revision();
+        let mut skipping = Round::new(self.watchers.clone(), self.searched_entries);
+        for watcher in skipping.watchers.iter_mut().filter(|watcher| readable.contains(&watcher.next)) {
+            watcher.next = quiet.skip(&watcher.selector, watcher.next).min(readable.end() + 1);
+        }
+
+        let mut result = skipping.read_history(history, bytes_max)?;
+        let watchers: HashMap<_, _> =
+            self.watchers.iter().map(|watcher| (watcher.watch_id, watcher)).collect();
+        for advance in &mut result.advances {
+            let watcher = watchers[&advance.watch_id];
+            advance.from = watcher.next;
+            if let Some(next) = advance.next.filter(|_| advance.deliveries.is_empty()) {
+                quiet.record(&watcher.selector, advance.from..next);
+            }
+        }
+        Ok(result)
+    }
+
+    fn read_history(&self, history: &impl History, bytes_max: usize) -> Result<RoundResult, StoreError> {
         trilith_failpoint::hit("beforeSyncWatchers");
 
         let mut result = RoundResult::default();

@@ -112,7 +112,7 @@ impl Span {
 }
 
 /// The changes that a watcher wants.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Selector {
     pub(super) interval: Interval,
     no_put: bool,

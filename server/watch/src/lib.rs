@@ -23,6 +23,7 @@ mod interval_tree;
 mod matcher;
 mod observed;
 mod pins;
+mod quiet;
 mod search;
 mod shared;
 mod state;
@@ -81,6 +82,7 @@ pub struct Hub {
     runtime: &'static dyn Runtime,
     pool: Arc<Pool>,
     pins: Pins,
+    quiet: Arc<quiet::QuietRevisions>,
     state: Mutex<State>,
     /// Published changes that `state` does not have yet, and their size. Its lock is taken after that of `state`.
     deferred: Mutex<(Vec<Change>, usize)>,
@@ -108,6 +110,7 @@ impl Hub {
             runtime,
             pool,
             pins,
+            quiet: Arc::default(),
             state,
             deferred: Mutex::default(),
             compacted_roots: Mutex::default(),
@@ -390,9 +393,10 @@ type LongRound = Pin<Box<dyn Future<Output = Result<(RoundResult, Reservation), 
 fn run_round(
     round: &Round,
     view: View<'_>,
+    quiet: &quiet::QuietRevisions,
     pool: &Arc<Pool>,
 ) -> Result<(RoundResult, Reservation), StoreError> {
-    let result = round.run(&view, allowance::round(pool))?;
+    let result = round.run(&view, quiet, allowance::round(pool))?;
     let memory = pool.charge(result.bytes());
     Ok((result, memory))
 }
@@ -496,7 +500,7 @@ impl Stream {
                 streams <= INLINE_STREAMS_MAX && round.is_short(hub.reader.root().view().revision());
             // A short round runs here, unless it needs a page from the disk.
             if is_short {
-                match run_round(&round, hub.reader.root().view().nonblocking(), &hub.pool) {
+                match run_round(&round, hub.reader.root().view().nonblocking(), &hub.quiet, &hub.pool) {
                     Err(StoreError::NotCached(_)) => {}
                     result => return Poll::Ready(Ok(self.finish_round(result?.0))),
                 }
@@ -504,7 +508,8 @@ impl Stream {
 
             let reader = hub.reader.clone();
             let pool = Arc::clone(&hub.pool);
-            let run = move |view: View<'_>| run_round(&round, view, &pool);
+            let quiet = Arc::clone(&hub.quiet);
+            let run = move |view: View<'_>| run_round(&round, view, &quiet, &pool);
             self.long_round = Some(Box::pin(async move {
                 // Otherwise all streams could begin a round before the first result is charged.
                 let _memory = hub.pool.charge(allowance::ACTIVE_BYTES_MIN);

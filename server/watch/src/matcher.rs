@@ -9,7 +9,7 @@ use crate::interval_tree::{End, IntervalTree};
 
 /// An interval of keys. `end` is None for a single key and empty if there is no upper bound; otherwise it is
 /// exclusive.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Interval {
     pub(super) start: Bytes,
     pub(super) end: Option<Bytes>,

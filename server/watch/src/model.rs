@@ -14,6 +14,7 @@ use trilith_testkit::{Rng, seed};
 use super::delivery::{Delivery, Payload};
 use super::history::History;
 use super::matcher::Interval;
+use super::quiet::QuietRevisions;
 use super::state::compaction::CompactionCheck;
 use super::state::rounds::Work;
 use super::state::{Counts, State};
@@ -23,6 +24,7 @@ const SHORT_POOL_BYTES: usize = 400_000;
 
 /// A store that keeps all changes. `visible` may be ahead of what was published to the hub.
 struct Log {
+    quiet: QuietRevisions,
     changes: Vec<Change>,
     visible: i64,
     compacted: i64,
@@ -116,7 +118,7 @@ impl World {
         let pool = Pool::new(if seed.is_multiple_of(3) { SHORT_POOL_BYTES } else { 32 << 20 });
         let mut state = State::new(1, Arc::clone(&pool));
         let streams = (0..3).map(|_| state.open()).collect();
-        let log = Log { changes: Vec::new(), visible: 1, compacted: -1 };
+        let log = Log { quiet: QuietRevisions::default(), changes: Vec::new(), visible: 1, compacted: -1 };
         World {
             rng: Rng::new(seed),
             log,
@@ -240,7 +242,7 @@ impl World {
             Work::None => return false,
             Work::Deliveries(deliveries) => deliveries,
             Work::Round(round) => {
-                let done = round.run(&self.log, self.pool.limit() / 8).unwrap();
+                let done = round.run(&self.log, &self.log.quiet, self.pool.limit() / 8).unwrap();
                 // The writer continues while a round runs.
                 if self.log.visible > self.published && self.rng.below(2) == 0 {
                     self.publish();
@@ -408,7 +410,12 @@ fn a_round_with_enough_memory_finds_several_responses() {
         let (key, kv) = (Bytes::from_static(b"k"), Bytes::from(vec![0; 10_000]));
         Change { revision: Revision { main, sub: 0 }, deleted: false, key, kv }
     };
-    let log = Log { changes: (2..2000).map(change).collect(), visible: 1999, compacted: -1 };
+    let log = Log {
+        quiet: QuietRevisions::default(),
+        changes: (2..2000).map(change).collect(),
+        visible: 1999,
+        compacted: -1,
+    };
     for (bytes_max, responses) in [(2 << 20, 1), (8 << 20, 6)] {
         let mut state = State::new(log.visible, Pool::new(1 << 30));
         let stream = state.open();
@@ -416,7 +423,7 @@ fn a_round_with_enough_memory_finds_several_responses() {
         state.create(stream, &request, log.visible).unwrap();
 
         let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
-        let deliveries = state.finish_round(stream, round.run(&log, bytes_max).unwrap());
+        let deliveries = state.finish_round(stream, round.run(&log, &log.quiet, bytes_max).unwrap());
         let found: Vec<_> =
             deliveries.iter().map(|delivery| (delivery.first_revision(), delivery.events())).collect();
         assert_eq!(found, Vec::from_iter((0..responses).map(|n| (Some(2 + 103 * n), 103))));
@@ -432,7 +439,44 @@ fn puts_of_one_key(pair_bytes: usize) -> Log {
         key: Bytes::from_static(b"k"),
         kv: kv.clone(),
     };
-    Log { changes: (2..=300).map(change).collect(), visible: 300, compacted: -1 }
+    Log {
+        quiet: QuietRevisions::default(),
+        changes: (2..=300).map(change).collect(),
+        visible: 300,
+        compacted: -1,
+    }
+}
+
+#[test]
+fn streams_that_resume_one_quiet_prefix_read_the_history_once() {
+    let change = |main| Change {
+        revision: Revision { main, sub: 0 },
+        deleted: false,
+        key: "a".into(),
+        kv: Bytes::new(),
+    };
+    let changes = Vec::from_iter((2..10_002).map(change));
+    let log = Log { quiet: QuietRevisions::default(), changes, visible: 10_001, compacted: -1 };
+    let mut state = State::new(log.visible, Pool::new(1 << 30));
+
+    // The watchers filter out puts, so the index does not help.
+    let request = WatchCreateRequest {
+        key: "a".into(),
+        range_end: "b".into(),
+        start_revision: 2,
+        filters: vec![0],
+        ..Default::default()
+    };
+    let streams = [(); 20].map(|()| state.open());
+    for stream in streams {
+        state.create(stream, &request, log.visible).unwrap();
+    }
+
+    for stream in streams {
+        let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
+        assert!(state.finish_round(stream, round.run(&log, &log.quiet, 1 << 20).unwrap()).is_empty());
+    }
+    assert_eq!(state.counts().lagging, 9, "ten rounds have read the history");
 }
 
 #[test]
@@ -448,7 +492,7 @@ fn new_watchers_take_turns_with_a_long_replay() {
     let mut served = Vec::new();
     while state.counts().lagging > 1 {
         let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
-        let deliveries = state.finish_round(stream, round.run(&log, 1 << 20).unwrap());
+        let deliveries = state.finish_round(stream, round.run(&log, &log.quiet, 1 << 20).unwrap());
         served.extend(deliveries.iter().map(|delivery| delivery.watch_id));
     }
     assert_eq!(served, [0, 1], "the other watchers are synced after one round of the replay");
@@ -467,7 +511,7 @@ fn a_new_watcher_takes_turns_with_a_replay_whose_rounds_find_little() {
     // Each round finds one change.
     let serving_round = (1..).find(|_| {
         let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
-        let deliveries = state.finish_round(stream, round.run(&log, 9000).unwrap());
+        let deliveries = state.finish_round(stream, round.run(&log, &log.quiet, 9000).unwrap());
         deliveries.iter().any(|delivery| delivery.watch_id == 1)
     });
     assert_eq!(serving_round, Some(5));
@@ -488,7 +532,7 @@ fn a_replay_and_a_backlog_take_turns() {
     let mut served = Vec::new();
     for revision in 253..261 {
         let mut deliveries = match state.take_work(stream, Waker::noop()) {
-            Work::Round(round) => state.finish_round(stream, round.run(&log, 1 << 20).unwrap()),
+            Work::Round(round) => state.finish_round(stream, round.run(&log, &log.quiet, 1 << 20).unwrap()),
             Work::Deliveries(deliveries) => deliveries,
             Work::None => panic!("the stream has a backlog"),
         };
@@ -512,7 +556,7 @@ fn replays_take_turns_with_each_other() {
     let mut served = Vec::new();
     for _ in 0..11 {
         let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
-        let deliveries = state.finish_round(stream, round.run(&log, 1 << 20).unwrap());
+        let deliveries = state.finish_round(stream, round.run(&log, &log.quiet, 1 << 20).unwrap());
         served.extend(deliveries.iter().map(|delivery| delivery.watch_id));
     }
     assert_eq!(served, [0, 1, 2, 0, 2, 0, 1, 0, 2, 0, 1]);
@@ -527,7 +571,12 @@ fn a_new_watcher_takes_turns_with_a_replay_that_many_watchers_share() {
         key: key(main),
         kv: Bytes::from_static(&[0; 1000]),
     };
-    let log = Log { changes: (2..=30_000).map(change).collect(), visible: 30_000, compacted: -1 };
+    let log = Log {
+        quiet: QuietRevisions::default(),
+        changes: (2..=30_000).map(change).collect(),
+        visible: 30_000,
+        compacted: -1,
+    };
     let mut state = State::new(log.visible, Pool::new(1 << 30));
     let stream = state.open();
     for number in 0..=200 {
@@ -538,7 +587,7 @@ fn a_new_watcher_takes_turns_with_a_replay_that_many_watchers_share() {
 
     let serving_round = (1..).find(|_| {
         let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
-        let deliveries = state.finish_round(stream, round.run(&log, 1 << 20).unwrap());
+        let deliveries = state.finish_round(stream, round.run(&log, &log.quiet, 1 << 20).unwrap());
         deliveries.iter().any(|delivery| delivery.watch_id == 200)
     });
     assert_eq!(serving_round, Some(2));

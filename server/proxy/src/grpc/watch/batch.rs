@@ -17,6 +17,8 @@ use crate::grpc::namespace::Namespace;
 
 /// The number of the field `WatchResponse.events`.
 pub(super) const EVENTS_FIELD: u32 = 11;
+/// A response exceeds this size only if a single revision does. etcd merges revisions beyond most clients' limit.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Which events a watcher wants, and in which form.
 #[derive(Debug, Clone, Copy)]
@@ -143,8 +145,41 @@ impl Batch {
     }
 }
 
-/// Sends events as one response, or as several fragments. Sends nothing without events. Copies one chunk at a time.
+/// Sends events in responses of whole revisions. Sends nothing without events.
 pub(super) async fn send_events<'e>(
+    head: WatchResponse,
+    mut events: impl Iterator<Item = &'e Event> + Clone,
+    format: Format,
+    sender: &mut ResponseSender<'_>,
+) -> Result<(), Status> {
+    while let Some(last) = events_in_response(events.clone()).checked_sub(1) {
+        send_response(head.clone(), events.clone().take(last + 1), format, sender).await?;
+        events.nth(last);
+    }
+    Ok(())
+}
+
+/// The number of events that the next response takes.
+fn events_in_response<'e>(events: impl Iterator<Item = &'e Event>) -> usize {
+    let mut count = 0;
+    let mut count_before_revision = 0;
+    let mut revision = None;
+    let mut bytes = 0;
+    for event in events {
+        if revision.replace(event.revision) != Some(event.revision) {
+            count_before_revision = count;
+        }
+        bytes += event.field.len();
+        if bytes > RESPONSE_BYTES_MAX && count_before_revision > 0 {
+            return count_before_revision;
+        }
+        count += 1;
+    }
+    count
+}
+
+/// Sends events as one response, or as several fragments. Copies one chunk at a time.
+async fn send_response<'e>(
     mut head: WatchResponse,
     mut events: impl Iterator<Item = &'e Event> + Clone,
     format: Format,
@@ -194,5 +229,27 @@ pub(super) fn head(header: ResponseHeader, revision: i64, watch_id: i64) -> Watc
         header: Some(ResponseHeader { revision, ..header }),
         watch_id,
         ..WatchResponse::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_ends_before_the_revision_that_would_make_it_too_long() {
+        let count = |events: &[(i64, usize)]| {
+            let event = |&(revision, kib): &(i64, usize)| Event {
+                revision,
+                deleted: false,
+                fragment: 0,
+                field: vec![0; kib << 10],
+            };
+            events_in_response(Vec::from_iter(events.iter().map(event)).iter())
+        };
+        assert_eq!(count(&[]), 0);
+        assert_eq!(count(&[(1, 500), (2, 500)]), 2);
+        assert_eq!(count(&[(1, 500), (2, 500), (2, 500)]), 1);
+        assert_eq!(count(&[(1, 900), (1, 900), (1, 900), (2, 1)]), 3);
     }
 }

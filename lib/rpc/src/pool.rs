@@ -268,7 +268,8 @@ impl Pool {
         self.turns(&self.overdraft, 8)
     }
 
-    /// Counts the bytes of the writes with which locks and elections begin. They may take an eighth of this pool.
+    /// Counts the writes with which locks and elections begin, and the reads of their very large values. They may take
+    /// an eighth of this pool.
     pub fn claims(&self) -> &Arc<Pool> {
         self.turns(&self.claims, 8)
     }

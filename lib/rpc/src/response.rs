@@ -147,6 +147,11 @@ pub trait Parts: std::fmt::Debug + Send + 'static {
         0
     }
 
+    /// The size of the largest item. A chunk takes whole items, so it can exceed its usual size by this much.
+    fn item_bytes_max(&self) -> usize {
+        0
+    }
+
     /// A sender should take chunks until it has this many bytes, or at least one.
     fn batch_bytes(&self) -> usize {
         0

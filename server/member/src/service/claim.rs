@@ -28,6 +28,7 @@ use trilith_rpc::response::{Body, Response};
 use trilith_rpc::runtime::{Runtime, timeout};
 use trilith_rpc::status::{self, Code, Status};
 use trilith_state::apply::command::Command;
+use trilith_state::apply::range::Budget;
 
 use super::{kv, lease, watch};
 use crate::core::Handle;
@@ -106,10 +107,16 @@ fn oldest(name: &[u8]) -> RangeRequest {
 
 /// Reads a range and decodes the response, which is expected to be small.
 async fn read(handle: &Handle, request: RangeRequest) -> Result<RangeResponse, Status> {
-    match kv::range(handle, request).await? {
-        Body::Whole(response) => decode(&response),
-        parts => decode(&blocking::read(handle.runtime(), move || parts.into_whole()).await?),
-    }
+    let parts = match kv::range(handle, request).await? {
+        Body::Whole(response) => return decode(&response),
+        Body::Parts(parts) => parts,
+    };
+
+    // A long read has memory only for a usual response. Larger ones take turns, and are charged when they are sent.
+    let bytes = parts.message_len() as usize;
+    let is_covered = bytes <= Budget::UNCHUNKED.left();
+    let _turn = if is_covered { None } else { Some(handle.pools().budget().claims().reserve(bytes).await) };
+    decode(&blocking::read(handle.runtime(), move || Body::Parts(parts).into_whole()).await?)
 }
 
 /// Executes `success` if the key has this create revision (0: it does not exist), otherwise `failure`.

@@ -234,6 +234,11 @@ pub trait Source: Debug + Send + 'static {
     fn heap_bytes(&self) -> usize {
         0
     }
+
+    /// See [`Parts::item_bytes_max`].
+    fn item_bytes_max(&self) -> usize {
+        0
+    }
 }
 
 impl<S: Source> Outline<S> {
@@ -267,6 +272,14 @@ impl<S: Source> Parts for ChunkedBody<S> {
             Piece::Stored { source, .. } => size_of::<S>() + source.heap_bytes(),
         });
         pieces.capacity() * size_of::<Piece<S>>() + allocated.sum::<usize>()
+    }
+
+    fn item_bytes_max(&self) -> usize {
+        let sizes = self.rest.iter().flat_map(|outline| &outline.pieces).map(|piece| match piece {
+            Piece::Encoded(_) => 0,
+            Piece::Stored { source, .. } => source.item_bytes_max(),
+        });
+        sizes.max().unwrap_or(0)
     }
 
     fn batch_bytes(&self) -> usize {

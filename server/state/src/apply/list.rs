@@ -96,10 +96,13 @@ fn measure(
     mut each: impl FnMut(Pair<'_, '_>, &RangeRequest) -> Result<(), ReadError>,
 ) -> Result<(StoredPairs, Extent, Totals), ReadError> {
     let root = version.root();
+    let mut pair_bytes_max = 0;
     let (mut extent, mut cursor) = (Extent::default(), Cursor::within(memory));
     let totals =
         cursor.scan(root.view().scanning(), &request, &mut { Budget::UNLIMITED }, |mut pair, _| {
-            extent.count(pair.field_len(&request, field)?);
+            let bytes = pair.field_len(&request, field)?;
+            extent.count(bytes);
+            pair_bytes_max = pair_bytes_max.max(bytes);
             each(pair, &request)
         })?;
 
@@ -110,7 +113,7 @@ fn measure(
         range_end: Bytes::copy_from_slice(&request.range_end),
         ..request
     };
-    Ok((StoredPairs { version, request, field, cursor }, extent, totals))
+    Ok((StoredPairs { version, request, field, cursor, pair_bytes_max }, extent, totals))
 }
 
 /// The state of the store that a range reads. The operations of a transaction share one root, since a root of its own
@@ -135,6 +138,7 @@ pub(super) struct StoredPairs {
     request: RangeRequest,
     field: u32,
     cursor: Cursor,
+    pair_bytes_max: usize,
 }
 
 impl Source for StoredPairs {
@@ -147,6 +151,10 @@ impl Source for StoredPairs {
             chunk.put(len, |buf| pair.put(request, self.field, budget, buf))
         })?;
         Ok(end.is_none())
+    }
+
+    fn item_bytes_max(&self) -> usize {
+        self.pair_bytes_max
     }
 
     fn heap_bytes(&self) -> usize {

@@ -179,16 +179,23 @@ async fn send_parts(
     let poll_gone = |cx: &mut Context<'_>| outgoing.borrow_mut().poll_gone(cx);
     let message_bytes = parts.message_len();
     let position_bytes = parts.held_bytes();
+    let part_bytes = (PART_BYTES + parts.item_bytes_max()).min(HEADER_BYTES + message_bytes as usize);
 
     // Until the first part is ready, nothing is sent, and a failure is an ordinary status.
     let first = pin!(async {
-        // Only a few lists of a connection at a time begin the wait that can time out.
-        let _permit = if execution.memory.is_none() { account.long_reads.acquire().await.ok() } else { None };
         let waiter = execution.waiter();
-        let bytes = LONG_READ_BYTES.min(message_bytes as usize);
-        let (mut large, memory) = match execution.memory {
+        let _permit;
+        // What was reserved before the response was measured is too little for a very large value.
+        let (mut large, memory) = match execution.memory.filter(|_| part_bytes <= LONG_READ_BYTES) {
             Some(reserved) => *reserved,
-            None => LargeResponse::begin(Rc::clone(&account), bytes, waiter).await?,
+            None => {
+                // As one of the responses, the position could be what the wait is for.
+                let _position = account.calls.charge(position_bytes);
+                // Only a few lists of a connection at a time begin the wait that can time out.
+                _permit = account.long_reads.acquire().await.ok();
+                let bytes = part_bytes.max(LONG_READ_BYTES.min(message_bytes as usize));
+                LargeResponse::begin(Rc::clone(&account), bytes, waiter).await?
+            }
         };
         large.charge_position(position_bytes);
         outgoing.borrow_mut().large = Some(Rc::new(large));
@@ -218,7 +225,7 @@ async fn send_parts(
                 {
                     break;
                 }
-                memory = reserve_chunk(&outgoing, PART_BYTES.max(len)).await?;
+                memory = reserve_chunk(&outgoing, part_bytes.max(len)).await?;
                 (part, rest) = next_part(&account, rest).await?;
             }
             Ok(())

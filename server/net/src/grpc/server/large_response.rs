@@ -28,8 +28,6 @@ pub(super) const LONG_READ_BYTES: usize = 1 << 20;
 /// A chunk of more than twice this size is copied into pieces of this size. h2 keeps the piece that it is writing even
 /// after a reset, and a slice would keep the whole chunk.
 const PIECE_BYTES: usize = 32 << 10;
-/// A chunk is charged in advance with at most this size or twice that of the chunk before, whatever it might take.
-const ESTIMATE_BYTES_MAX: usize = 4 << 20;
 /// A response gives up its part of the overdraft if its client takes this long for a chunk. If it must be evicted,
 /// that has happened by then.
 const OVERDRAFT_STALL_MAX: Duration = Duration::from_secs(2);
@@ -97,14 +95,16 @@ impl LargeResponse {
         waiter: Waiter,
     ) -> Result<(LargeResponse, Reservation), Status> {
         let large = LargeResponse { waiter, ..LargeResponse::of_built(&account) };
-        // A transaction needs all that it asks for, however small its chunks are.
-        let bytes = if waiter == Waiter::Read { bytes.min(ESTIMATE_BYTES_MAX) } else { bytes };
         let memory = async {
             let _turn = account.drained().await;
             large.reserve(bytes).await
         };
         let memory = if waiter == Waiter::Write { memory.await } else { overload::wait(memory).await? };
         Ok((large, memory))
+    }
+
+    pub(super) fn last_chunk_bytes(&self) -> usize {
+        self.last_chunk_bytes.get()
     }
 
     /// Charges the memory that the response keeps until its end.
@@ -147,7 +147,7 @@ impl LargeResponse {
                 self.overdraft.take();
                 written.await;
             }
-            self.reserve(bytes.min(ESTIMATE_BYTES_MAX.max(2 * self.last_chunk_bytes.get()))).await
+            self.reserve(bytes).await
         })
         .await
     }

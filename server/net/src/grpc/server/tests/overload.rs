@@ -65,9 +65,27 @@ impl Parts for CostlyParts {
     }
 }
 
+/// A response with one item of half the budget. It checks that this is charged before it is built.
+#[derive(Debug)]
+struct LargeItem(&'static Pools);
+
+impl Parts for LargeItem {
+    fn message_len(&self) -> u64 {
+        Response::of(&pair(2 * MIB)).message().len() as u64
+    }
+
+    fn item_bytes_max(&self) -> usize {
+        2 * MIB
+    }
+
+    fn next(&mut self) -> Option<Result<Bytes, Status>> {
+        (self.0.budget().used() >= 2 * MIB).then(|| Ok(Response::of(&pair(2 * MIB)).0))
+    }
+}
+
 impl Routes for Service {
     fn route(&self, path: &str, call: Call) {
-        let Service { started, release, .. } = self.clone();
+        let Service { pools, started, release, .. } = self.clone();
         let start = move |request: &KeyValue| started.lock().unwrap().push(request.version);
         match path {
             "/t.T/Hold" | "/v3lockpb.Lock/Lock" => call.unary(async move |request: KeyValue| {
@@ -87,6 +105,9 @@ impl Routes for Service {
                 .await
             }),
             "/t.T/Costly" => call.unary_in_parts(async |_: KeyValue| Ok(Body::Parts(Box::new(CostlyParts)))),
+            "/t.T/Item" => {
+                call.unary_in_parts(async move |_: KeyValue| Ok(Body::Parts(Box::new(LargeItem(pools)))))
+            }
             "/etcdserverpb.KV/Txn" => call.unary(async |_: TxnRequest| Ok(Response::of(&pair(0)))),
             // A long read that lasts until it is released.
             "/t.T/Sort" => call.unary(async move |request: KeyValue| {
@@ -632,6 +653,14 @@ fn a_stalled_response_gives_way_for_the_size_of_its_position() {
             bodies.push(response.await.unwrap().into_body());
         }
         until(|| service.pools.budget().used() < 3 * MIB).await;
+    });
+}
+
+#[test]
+fn a_large_item_is_charged_before_it_is_built() {
+    with_service(async |address, _| {
+        let outcome = connect(address).await.call("/t.T/Item", &[], request(1, 0)).await;
+        assert_eq!(outcome.responses.len(), 1);
     });
 }
 

@@ -18,6 +18,7 @@ mod seccomp;
 pub mod sim;
 pub mod slice;
 mod space;
+pub mod turns;
 
 pub use aligned::{ALIGNMENT, AlignedBuf};
 pub use file::{Disk, Entry, File, Open, Usage, is_no_space};

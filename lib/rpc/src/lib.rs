@@ -25,7 +25,6 @@ pub mod scope;
 pub mod slow_call;
 pub mod slow_readers;
 pub mod text_format;
-mod turns;
 pub mod txn;
 pub mod url;
 

@@ -12,11 +12,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use trilith_disk::turns::{Ticket, Turns};
+
 use crate::gate::Gate;
 use crate::ledger::{LEASE_BYTES, Ledger};
 use crate::scope;
 use crate::slow_readers::SlowReaders;
-use crate::turns::{Ticket, Turns};
 
 /// A minimum step takes up to 32 KiB with its buffers, so all turns together take a quarter of a pool's size.
 const BYTES_PER_STREAM_TURN: usize = 128 << 10;

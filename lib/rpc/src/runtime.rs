@@ -61,6 +61,16 @@ pub trait MissedPage: Debug + Send + Sync {
 
     /// Receives the bytes that the runtime has read.
     fn complete(self: Box<Self>, result: io::Result<&[u8]>);
+
+    /// The connection whose request has missed the page.
+    fn connection(&self) -> u64 {
+        0
+    }
+
+    /// Whether that request still waits.
+    fn is_awaited(&self) -> bool {
+        true
+    }
 }
 
 impl PageLoad {
@@ -82,6 +92,14 @@ impl ReadRequest for PageLoad {
 
     fn complete(self, result: io::Result<&[u8]>) {
         self.0.complete(result);
+    }
+
+    fn connection(&self) -> u64 {
+        self.0.connection()
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.0.is_awaited()
     }
 }
 

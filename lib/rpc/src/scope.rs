@@ -66,7 +66,7 @@ pub fn for_current_connection<F: Future>(work: F) -> impl Future<Output = F::Out
 }
 
 /// The connection of the current call.
-pub(crate) fn connection() -> u64 {
+pub fn connection() -> u64 {
     CURRENT.get().connection
 }
 

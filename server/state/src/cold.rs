@@ -16,6 +16,9 @@ use trilith_rpc::{blocking, scope};
 
 /// Attempts per read: enough for a key whose paths in the index and in the history are both entirely cold.
 const ATTEMPTS_MAX: usize = 16;
+/// The most that is loaded for one read. A larger read would have to start over as a long one anyway, by which time
+/// the loads of other requests may have evicted its value.
+const READ_BYTES_MAX: usize = 128 << 10;
 /// A search for pages to load concurrently ends after this many.
 const CONCURRENT_MISSES_MAX: usize = 256;
 /// The most that is loaded in advance for one request. More could evict itself from the cache before it is used.
@@ -25,6 +28,7 @@ const LOAD_BYTES_MAX: usize = 16 << 20;
 #[derive(Debug)]
 struct Load {
     miss: Miss,
+    connection: u64,
     done: oneshot::Sender<Outcome>,
 }
 
@@ -51,7 +55,7 @@ impl Load {
 
     fn submit(runtime: &dyn Runtime, blocks: bool, miss: Miss) -> oneshot::Receiver<Outcome> {
         let (done, loaded) = oneshot::channel();
-        let load = Box::new(Load { miss, done });
+        let load = Box::new(Load { miss, connection: scope::connection(), done });
         if blocks {
             runtime.spawn_blocking(Box::new(move || load.read()));
         } else {
@@ -67,7 +71,9 @@ impl MissedPage for Load {
     }
 
     fn read(self: Box<Self>) {
-        drop(self.done.send(Outcome::Done(self.miss.read())));
+        if self.is_awaited() {
+            drop(self.done.send(Outcome::Done(self.miss.read())));
+        }
     }
 
     fn complete(self: Box<Self>, result: io::Result<&[u8]>) {
@@ -76,6 +82,14 @@ impl MissedPage for Load {
             result => Outcome::Done(self.miss.complete(result)),
         };
         drop(self.done.send(outcome));
+    }
+
+    fn connection(&self) -> u64 {
+        self.connection
+    }
+
+    fn is_awaited(&self) -> bool {
+        !self.done.is_closed()
     }
 }
 
@@ -91,7 +105,7 @@ impl ReadFailure for StoreError {
     }
 }
 
-/// Runs a read on this thread, and awaits the pages that it misses. None if it misses too many: the caller then
+/// Runs a read on this thread, and awaits the pages that it misses. None if it misses too much: the caller then
 /// repeats it on a thread that may block.
 pub async fn try_read<T, E: ReadFailure>(
     runtime: &dyn Runtime,
@@ -106,10 +120,14 @@ pub async fn retry<T, E: ReadFailure>(
     runtime: &dyn Runtime,
     attempt: impl Fn() -> Result<T, E>,
 ) -> Option<Result<T, E>> {
+    let mut bytes_left = READ_BYTES_MAX;
     for _ in 0..ATTEMPTS_MAX {
         let loaded = match attempt().map_err(E::into_store_error) {
             Ok(output) => return Some(Ok(output)),
-            Err(Ok(StoreError::NotCached(miss))) => Load::start(runtime, *miss),
+            Err(Ok(StoreError::NotCached(miss))) => {
+                bytes_left = bytes_left.checked_sub(miss.len())?;
+                Load::start(runtime, *miss)
+            }
             Err(Ok(error)) => return Some(Err(error.into())),
             Err(Err(error)) => return Some(Err(error)),
         };

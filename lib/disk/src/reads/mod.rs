@@ -2,6 +2,7 @@
 //!
 //! A reader owns each request and its buffer until the read ends, so a caller may stop waiting at any time.
 
+mod backlog;
 mod request;
 #[cfg(test)]
 mod tests;

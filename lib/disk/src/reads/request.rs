@@ -14,4 +14,14 @@ pub trait ReadRequest: Send + 'static {
     fn range(&self) -> (u64, usize);
     /// Receives all the bytes, or the disk's error: `UnexpectedEof` if the file is too short.
     fn complete(self, result: io::Result<&[u8]>);
+
+    /// The connection that the read serves. Connections take turns while reads have to wait.
+    fn connection(&self) -> u64 {
+        0
+    }
+
+    /// Whether anybody still wants the result. If not, a reader may drop the request without completing it.
+    fn is_awaited(&self) -> bool {
+        true
+    }
 }

@@ -10,6 +10,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
 use trilith_testkit::{Rng, TempDir};
 
+use super::backlog::Backlog;
 use super::{ReadRequest, RingReader, ThreadReader};
 use crate::aligned::ALIGNMENT;
 
@@ -95,4 +96,49 @@ fn a_dropped_ring_loses_no_read() {
         requests.into_iter().for_each(|request| ring.push(request));
         ring.poll().unwrap();
     });
+}
+
+/// A read of one block that reports its name when it completes.
+struct Named {
+    file: Arc<File>,
+    name: char,
+    done: mpsc::Sender<char>,
+}
+
+impl ReadRequest for Named {
+    fn fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+
+    fn range(&self) -> (u64, usize) {
+        (0, ALIGNMENT)
+    }
+
+    fn complete(self, _: io::Result<&[u8]>) {
+        self.done.send(self.name).unwrap();
+    }
+
+    fn connection(&self) -> u64 {
+        u64::from(self.name.is_uppercase())
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.name != 'x'
+    }
+}
+
+#[test]
+fn connections_take_turns_and_abandoned_reads_are_dropped() {
+    let file = Arc::new(File::open("/dev/zero").unwrap());
+    let (done, completed) = mpsc::channel();
+    let mut backlog = Backlog::new();
+    for name in "abcxxdxAB".chars() {
+        backlog.push(Named { file: Arc::clone(&file), name, done: done.clone() });
+    }
+
+    while let Some(request) = backlog.pop() {
+        request.complete(Ok(&[]));
+    }
+    assert_eq!(String::from_iter(completed.try_iter()), "aAbBcd");
+    assert_eq!(backlog.len(), 0);
 }

@@ -1,12 +1,12 @@
 //! Reads with plain system calls on a few threads, which start on demand and run until the process ends.
 
-use std::collections::VecDeque;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use rustix::io::{Errno, pread};
 
+use super::backlog::Backlog;
 use super::request::{MAX_SPARE_BUFFER_BYTES, ReadRequest};
 use crate::aligned::{ALIGNMENT, AlignedBuf};
 
@@ -22,14 +22,14 @@ pub struct ThreadReader<R> {
 
 #[derive(Debug)]
 struct State<R> {
-    queue: VecDeque<R>,
+    queue: Backlog<R>,
     threads: usize,
     idle_threads: usize,
 }
 
 impl<R> Default for ThreadReader<R> {
     fn default() -> Self {
-        let state = State { queue: VecDeque::new(), threads: 0, idle_threads: 0 };
+        let state = State { queue: Backlog::new(), threads: 0, idle_threads: 0 };
         ThreadReader { state: Mutex::new(state), queued: Condvar::new() }
     }
 }
@@ -46,7 +46,7 @@ impl<R: ReadRequest> ThreadReader<R> {
             drop(state);
             return read(request, &mut AlignedBuf::with_capacity(ALIGNMENT));
         }
-        state.queue.push_back(request);
+        state.queue.push(request);
         let has_idle_thread = state.idle_threads > 0;
         drop(state);
         if has_idle_thread {
@@ -70,7 +70,7 @@ impl<R: ReadRequest> ThreadReader<R> {
     fn next_request(&self) -> R {
         let mut state = self.lock();
         loop {
-            if let Some(request) = state.queue.pop_front() {
+            if let Some(request) = state.queue.pop() {
                 return request;
             }
             state.idle_threads += 1;

@@ -6,18 +6,18 @@
 //! This module owns every buffer that the kernel may still write, and waits for their completions on drop.
 #![allow(unsafe_code)]
 
-use std::collections::VecDeque;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::{fmt, io};
 
 use io_uring::{IoUring, Probe, opcode, types};
 
+use super::backlog::Backlog;
 use super::request::{MAX_SPARE_BUFFER_BYTES, ReadRequest};
 use super::threads::ThreadReader;
 use crate::aligned::AlignedBuf;
 use crate::seccomp::OptionalCall;
 
-/// The queue depth. Further reads wait in the order of their arrival.
+/// The queue depth. Further reads wait for their turn.
 const MAX_IN_FLIGHT: usize = 64;
 /// No read begins while this many bytes are in flight, which bounds the memory for buffers.
 const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
@@ -32,7 +32,7 @@ struct InFlight<R> {
 pub struct RingReader<R: ReadRequest> {
     ring: IoUring,
     threads: &'static ThreadReader<R>,
-    waiting: VecDeque<R>,
+    waiting: Backlog<R>,
     slots: Vec<Option<InFlight<R>>>,
     free_slots: Vec<usize>,
     bytes_in_flight: usize,
@@ -61,7 +61,7 @@ impl<R: ReadRequest> RingReader<R> {
         Ok(RingReader {
             ring,
             threads,
-            waiting: VecDeque::new(),
+            waiting: Backlog::new(),
             slots: (0..MAX_IN_FLIGHT).map(|_| None).collect(),
             free_slots: (0..MAX_IN_FLIGHT).collect(),
             bytes_in_flight: 0,
@@ -77,7 +77,7 @@ impl<R: ReadRequest> RingReader<R> {
 
     /// Queues a read for the next [`RingReader::poll`].
     pub fn push(&mut self, request: R) {
-        self.waiting.push_back(request);
+        self.waiting.push(request);
     }
 
     /// Completes finished reads, and submits queued ones as a batch. Never waits.
@@ -103,7 +103,7 @@ impl<R: ReadRequest> RingReader<R> {
     fn fill_slots(&mut self) {
         while self.bytes_in_flight < MAX_IN_FLIGHT_BYTES
             && let Some(&slot) = self.free_slots.last()
-            && let Some(request) = self.waiting.pop_front()
+            && let Some(request) = self.waiting.pop()
         {
             let (offset, len) = request.range();
             let mut buf = self.spare_buffers.pop().unwrap_or_else(|| AlignedBuf::with_capacity(len));
@@ -115,7 +115,7 @@ impl<R: ReadRequest> RingReader<R> {
             // in `self.slots`, with the request that owns the descriptor, until `reap` sees the completion. `drop`
             // waits for all completions or leaks the buffers.
             if unsafe { self.ring.submission().push(&entry) }.is_err() {
-                return self.waiting.push_front(request);
+                return self.waiting.push(request);
             }
 
             self.slots[slot] = Some(InFlight { request, buf, len });
@@ -164,8 +164,10 @@ impl<R: ReadRequest> Drop for RingReader<R> {
         for InFlight { request, buf, .. } in self.slots.drain(..).flatten() {
             // The kernel may still write to the buffer.
             std::mem::forget(buf);
-            self.waiting.push_back(request);
+            self.waiting.push(request);
         }
-        self.waiting.drain(..).for_each(|request| self.threads.push(request));
+        while let Some(request) = self.waiting.pop() {
+            self.threads.push(request);
+        }
     }
 }

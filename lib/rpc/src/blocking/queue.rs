@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 
+use trilith_disk::turns::Turns;
+
 use crate::runtime::Runtime;
-use crate::turns::Turns;
 
 /// The reads that run at a time. They must leave processors to the core.
 pub(super) const RUNNING_MAX: usize = 4;

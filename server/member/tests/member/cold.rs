@@ -17,6 +17,7 @@ use trilith_member::service::{kv, maintenance};
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::response::Response;
 use trilith_rpc::runtime::{Inline, PageLoad, Runtime, Task};
+use trilith_rpc::scope::Scope;
 use trilith_rpc::status;
 use trilith_testkit::{Rng, TempDir};
 
@@ -376,6 +377,37 @@ fn a_write_survives_a_transient_read_error() {
     member.hold(call.as_mut()).remove(0).complete(Err(io::ErrorKind::OutOfMemory.into()));
     member.run(call).unwrap();
     assert_eq!(member.run(read(&handle, 1000)).unwrap(), "new");
+}
+
+#[test]
+fn a_load_names_its_connection_and_ends_with_its_caller() {
+    let (member, handle) = Member::cold();
+    let request = pb::RangeRequest { serializable: true, ..get(&key(1000)) };
+    let mut call = Box::pin(kv::range(&handle, request));
+    assert!(Scope::new(7).enter(|| poll(call.as_mut())).is_pending());
+
+    let [load] = <[PageLoad; 1]>::try_from(member.take_loads()).unwrap();
+    assert_eq!((load.connection(), load.is_awaited()), (7, true));
+    drop(call);
+    assert!(!load.is_awaited());
+}
+
+#[test]
+fn a_large_value_is_left_to_the_long_reads() {
+    let mut member = Member::open(TempDir::new("cold"));
+    let handle = member.ready();
+    let value = Rng::new(1).bytes(1 << 20);
+    member.run(kv::put(&handle, pb::PutRequest { value: value.into(), ..put(&key(0), "") })).unwrap();
+    let checkpoint = member.core.begin_last_checkpoint().unwrap();
+    member.core.finish_job(checkpoint.run()).unwrap();
+
+    let mut call = pin!(kv::range(&handle, pb::RangeRequest { serializable: true, ..get(&key(0)) }));
+    while poll(call.as_mut()).map(Result::unwrap).is_pending() {
+        for load in member.take_loads() {
+            assert!(load.range().1 < 1 << 20, "the value was queued with the pages of small reads");
+            load.run();
+        }
+    }
 }
 
 #[test]

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Identifies an item: its connection, and its number in the order of arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ticket(u64, u64);
+pub struct Ticket(u64, u64);
 
+/// Items that wait for their turn.
 #[derive(Debug)]
-pub(crate) struct Turns<T> {
+pub struct Turns<T> {
     lanes: BTreeMap<u64, Lane<T>>,
     /// The first item of each lane: its due time, number and connection.
     heads: BTreeSet<(u64, u64, u64)>,
@@ -34,16 +35,25 @@ impl<T> Lane<T> {
     }
 }
 
+impl<T> Default for Turns<T> {
+    fn default() -> Self {
+        Turns::new()
+    }
+}
+
 impl<T> Turns<T> {
-    pub(crate) const fn new() -> Turns<T> {
+    /// An empty queue.
+    pub const fn new() -> Turns<T> {
         Turns { lanes: BTreeMap::new(), heads: BTreeSet::new(), clock: 0, arrivals: 0 }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Whether no item waits.
+    pub fn is_empty(&self) -> bool {
         self.heads.is_empty()
     }
 
-    pub(crate) fn push(&mut self, connection: u64, cost: usize, item: T) -> Ticket {
+    /// Queues an item behind the others of its connection.
+    pub fn push(&mut self, connection: u64, cost: usize, item: T) -> Ticket {
         self.arrivals += 1;
         let lane = self.lanes.entry(connection).or_insert(Lane { since: self.clock, items: BTreeMap::new() });
         // The bounds make the clock advance, and keep it from overflowing.
@@ -53,23 +63,24 @@ impl<T> Turns<T> {
     }
 
     /// The item whose turn it is.
-    pub(crate) fn first(&self) -> Option<Ticket> {
+    pub fn first(&self) -> Option<Ticket> {
         self.heads.first().map(|(_, number, connection)| Ticket(*connection, *number))
     }
 
-    pub(crate) fn get_mut(&mut self, Ticket(connection, number): Ticket) -> Option<&mut T> {
+    /// The item of a ticket, while it waits.
+    pub fn get_mut(&mut self, Ticket(connection, number): Ticket) -> Option<&mut T> {
         self.lanes.get_mut(&connection)?.items.get_mut(&number).map(|(_, item)| item)
     }
 
     /// Serves the item whose turn it is.
-    pub(crate) fn pop(&mut self) -> Option<T> {
+    pub fn pop(&mut self) -> Option<T> {
         let &(due, number, connection) = self.heads.first()?;
         self.clock = self.clock.max(due);
         self.take(Ticket(connection, number), Some(self.clock))
     }
 
     /// Removes an item without charging its connection.
-    pub(crate) fn cancel(&mut self, ticket: Ticket) {
+    pub fn cancel(&mut self, ticket: Ticket) {
         self.take(ticket, None);
     }
 

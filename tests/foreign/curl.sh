@@ -6,7 +6,7 @@
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-PROMETHEUS_CLIENT=0.26.0
+PROMETHEUS_CLIENT=0.27.0
 
 command -v curl >/dev/null || fail "curl is missing: install it first"
 

@@ -3,11 +3,11 @@
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-VERSION=2.7.0
+VERSION=2.8.0
 PASSED=39
 
 python3 -m venv "$WORK/venv"
-"$WORK/venv/bin/pip" install --quiet --disable-pip-version-check etcd3gw==$VERSION pytest==7.4.4 oslotest==6.1.1
+"$WORK/venv/bin/pip" install --quiet --disable-pip-version-check etcd3gw==$VERSION pytest==9.2.0 oslotest==6.2.0
 (cd "$WORK" && "$WORK/venv/bin/pip" download --quiet --disable-pip-version-check --no-deps --no-binary etcd3gw \
     etcd3gw==$VERSION && tar xzf "etcd3gw-$VERSION.tar.gz")
 

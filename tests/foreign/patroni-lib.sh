@@ -6,8 +6,8 @@
 # shellcheck source=tests/foreign/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-PATRONI=4.1.5
-PSYCOPG=3.3.9
+PATRONI=4.1.6
+PSYCOPG=3.3.11
 # The TTL of the leader key in seconds: the minimum that Patroni accepts.
 TTL=20
 

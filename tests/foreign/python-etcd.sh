@@ -14,7 +14,7 @@ classes=Test passed=21
 
 python3 -m venv "$WORK/venv"
 # The package dates from 2017. A newer pyOpenSSL lacks the classes with which its tests make certificates.
-packages=(pytest==7.4.4 urllib3==1.26.20 dnspython==2.7.0 mock==5.2.0 nose==1.3.7 pyOpenSSL==24.2.1)
+packages=(pytest==9.2.0 urllib3==1.26.20 dnspython==2.7.0 mock==5.2.0 nose==1.3.7 pyOpenSSL==24.2.1)
 "$WORK/venv/bin/pip" install --quiet --disable-pip-version-check --no-compile "${packages[@]}"
 cd "$WORK"
 "$WORK/venv/bin/pip" download --quiet --disable-pip-version-check --no-deps --no-binary python-etcd \

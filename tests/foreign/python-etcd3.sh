@@ -18,7 +18,7 @@ python3 -m venv "$WORK/venv"
 # The package dates from 2020 and needs these versions. A newer protobuf rejects its generated code, a newer tenacity
 # breaks its locks, and a newer hypothesis rejects its fixtures.
 "$WORK/venv/bin/pip" install --quiet --disable-pip-version-check \
-    grpcio==1.85.1 protobuf==3.20.3 six==1.17.0 tenacity==6.1.0 pytest==7.4.4 hypothesis==5.37.0 mock==5.2.0
+    grpcio==1.86.1 protobuf==3.20.3 six==1.17.0 tenacity==6.1.0 pytest==9.2.0 hypothesis==5.37.0 mock==5.2.0
 (cd "$WORK" && "$WORK/venv/bin/pip" download --quiet --disable-pip-version-check --no-deps --no-binary etcd3 \
     etcd3==$VERSION && tar xzf "etcd3-$VERSION.tar.gz")
 

@@ -99,7 +99,7 @@ fn case_a_a_header_is_never_torn() {
     let log = log_of(&[100; 3], 64 << 10);
     assert_refused(open_damaged(&log, 0, |b| b[..BLOCK_BYTES].fill(0)).1, 'A', 0);
     assert_refused(open_damaged(&log, 0, |b| b.fill(0)).1, 'A', 0);
-    assert_refused(open_damaged(&log, 0, |b| b.truncate(0)).1, 'A', 0);
+    assert_refused(open_damaged(&log, 0, Vec::clear).1, 'A', 0);
     assert_refused(open_damaged(&log, 0, |b| b[20] ^= 1).1, 'A', 16);
 }
 

@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use heed::types::Bytes;
-use heed::{Database, Env, EnvFlags, EnvOpenOptions};
+use heed::{CommitOrAbort, Database, Env, EnvFlags, EnvOpenOptions};
 
 use crate::{Engine, Outcome, index_key, index_value, pair, parse_index_value, revision_key};
 
 pub struct Lmdb {
     env: Env,
-    pairs: Database<Bytes, Bytes>,
-    index: Database<Bytes, Bytes>,
+    pairs: Database<'static, Bytes, Bytes>,
+    index: Database<'static, Bytes, Bytes>,
     main: u64,
     pair: Vec<u8>,
 }
@@ -28,10 +28,12 @@ impl Engine for Lmdb {
                 .flags(EnvFlags::NO_SYNC | EnvFlags::NO_READ_AHEAD)
                 .open(dir)?
         };
-        let mut txn = env.write_txn()?;
-        let pairs = env.create_database(&mut txn, Some("key"))?;
-        let index = env.create_database(&mut txn, Some("index"))?;
-        txn.commit()?;
+        let created = env.create_databases_and_commit(env.write_txn()?, |opener, txn| {
+            let pairs = opener.create_database(txn, Some("key"))?;
+            let index = opener.create_database(txn, Some("index"))?;
+            heed::Result::Ok(CommitOrAbort::<_, ()>::Commit((pairs, index)))
+        })?;
+        let (pairs, index) = created.unwrap_commit();
         Ok(Lmdb { env, pairs, index, main: 1, pair: Vec::new() })
     }
 

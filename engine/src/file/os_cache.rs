@@ -175,7 +175,7 @@ impl OsCache {
     /// One batch alone never ends the cold state: its own writes may have been the ones that missed.
     pub(super) fn count_batch(&self, writes: usize) {
         let writes = writes.clamp(1, COLD_WRITES / 8);
-        let _ = self.cold_writes.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(writes)));
+        let _ = self.cold_writes.try_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(writes)));
     }
 }
 

@@ -38,8 +38,8 @@ pub(crate) fn encode(pages: &[u64]) -> (Vec<u8>, ListTag) {
 
 /// The page numbers in a list, or in an end part of one. They are not verified.
 pub(crate) fn numbers(list: &[u8]) -> Vec<u64> {
-    let numbers = list[..list.len() - CHECKSUM_BYTES].chunks_exact(NUMBER_BYTES);
-    numbers.map(|number| u64::from(get_u32(number, 0))).collect()
+    let (numbers, _) = list[..list.len() - CHECKSUM_BYTES].as_chunks::<NUMBER_BYTES>();
+    numbers.iter().map(|number| u64::from(get_u32(number, 0))).collect()
 }
 
 /// The pages in the list that belongs to `tag`. None for any other bytes.

@@ -25,7 +25,7 @@ fn history(rng: &mut Rng) -> Vec<Version> {
             lease: old.filter(|_| rng.one_in(2)).map_or(rng.number() as i64, |old| old.lease),
             value_len: rng.number() as u32,
         };
-        all.push((at, Some(live).filter(|_| old.is_none() || !rng.one_in(20))));
+        all.push((at, (old.is_none() || !rng.one_in(20)).then_some(live)));
     }
     all
 }

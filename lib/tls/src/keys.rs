@@ -73,7 +73,7 @@ pub(crate) fn load(der: &[u8], provider: &dyn KeyProvider) -> Result<Arc<dyn Sig
 
 /// Loads a private key in PKCS #8, PKCS #1 or SEC 1, for one scheme. None if the key cannot sign with that.
 pub fn signer(der: &[u8], scheme: SignatureScheme) -> Option<Box<dyn Signer>> {
-    load(der, rustls::crypto::ring::default_provider().key_provider).ok()?.choose_scheme(&[scheme])
+    load(der, crate::cryptography().key_provider).ok()?.choose_scheme(&[scheme])
 }
 
 /// Whether a private key matches a public key: signs a message and verifies the signature.

@@ -29,3 +29,9 @@ pub use keys::signer;
 pub use limits::Limits;
 pub use signature::{is_pss_signature_with_any_salt, is_rsa_signature};
 pub use source::{Configs, Settings, Source};
+
+/// The algorithms and the random numbers that all configurations begin with.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, which docs/compatibility.md lists")]
+pub fn cryptography() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}

@@ -89,7 +89,7 @@ impl Limits {
 
     /// The cryptography provider, restricted to the allowed suites.
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
-        let mut provider = rustls::crypto::ring::default_provider();
+        let mut provider = crate::cryptography();
         if let Some(suites) = &self.suites {
             let is_tls13 =
                 |suite: &rustls::SupportedCipherSuite| suite.version().version == version::TLS13.version;
@@ -117,7 +117,7 @@ fn parse_suite(name: &str) -> Result<CipherSuite, String> {
         }
         _ => name.to_owned(),
     };
-    let all = rustls::crypto::ring::default_provider().cipher_suites;
+    let all = crate::cryptography().cipher_suites;
     let go_name = |suite: CipherSuite| format!("{suite:?}").replace("TLS13_", "TLS_");
     let found = all.iter().map(rustls::SupportedCipherSuite::suite).find(|suite| go_name(*suite) == full);
     found.ok_or_else(|| format!("unexpected TLS cipher suite {name:?}"))

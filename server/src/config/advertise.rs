@@ -27,7 +27,7 @@ pub(super) fn read(
     let mut advertised = [urls(flags, PEER_FLAG)?, urls(flags, CLIENT_FLAG)?];
 
     let own = format!("{name}={}", default_of(PEER_FLAG));
-    let members = Some(flags.string("initial-cluster")).filter(|_| lists_cluster(flags)).unwrap_or_default();
+    let members = if lists_cluster(flags) { flags.string("initial-cluster") } else { Default::default() };
     let is_listed = members.split(',').any(|member| member.trim() == own);
 
     for ((flag, urls), listeners) in [PEER_FLAG, CLIENT_FLAG].into_iter().zip(&mut advertised).zip(listeners)

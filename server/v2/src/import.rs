@@ -43,7 +43,7 @@ impl Destination {
     /// Whether the destination has the node already. A TTL is always copied again.
     pub fn has(&self, source: &SourceNode) -> bool {
         self.0.node.as_ref().is_some_and(|node| {
-            let value = Some(&node.value).filter(|_| !node.is_directory());
+            let value = (!node.is_directory()).then_some(&node.value);
             value == source.value.as_ref() && node.lease == 0 && source.ttl.is_none()
         })
     }

@@ -28,8 +28,8 @@ pub async fn check(cluster: &mut Cluster, history: &History, checked: &mut usize
         (*checked..written).filter_map(|number| Some((number, history.revision_of(number)?))).collect();
     let mut hashes = Vec::new();
     let mut revision = 0;
-    for index in 0..cluster.members.len() {
-        let mut client = Client::connect(cluster.launches[index].client).await?;
+    for (index, launch) in cluster.launches.iter().enumerate().take(cluster.members.len()) {
+        let mut client = Client::connect(launch.client).await?;
         let current = timeout(RECOVERY_TIMEOUT, current_revision(&mut client))
             .await
             .map_err(|_| format!("m{index} did not catch up in time"))??;

@@ -76,7 +76,7 @@ pub(super) async fn console(session: &Session) -> Result<(), Failure> {
 /// A slash and a random token.
 fn secret_prefix() -> Result<String, Failure> {
     let mut token = [0; TOKEN_BYTES];
-    let random = tokio_rustls::rustls::crypto::ring::default_provider().secure_random;
+    let random = trilith_tls::cryptography().secure_random;
     random.fill(&mut token).map_err(|_| Failure::error("the system provides no random numbers"))?;
     Ok(format!("/{:032x}", u128::from_le_bytes(token)))
 }

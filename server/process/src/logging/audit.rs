@@ -63,8 +63,8 @@ impl Destination {
         }
 
         // A power failure may have left half a line. A full disk must not prevent the start.
-        let mut last = [b'\n'];
-        if found.len() > 0 && File::open(path)?.read_at(&mut last, found.len() - 1).is_ok() && last != [b'\n']
+        let mut last = *b"\n";
+        if found.len() > 0 && File::open(path)?.read_at(&mut last, found.len() - 1).is_ok() && last != *b"\n"
         {
             let _ = file.write_all(b"\n");
         }

@@ -22,7 +22,7 @@ impl Rank {
 
     /// The rank of a value among those with the same pivot.
     pub(super) fn of_value(value: &[u8], pivot: &[u8]) -> Rank {
-        let blocks = value.chunks_exact(BLOCK_BYTES).zip(pivot.chunks_exact(BLOCK_BYTES));
+        let blocks = value.as_chunks::<BLOCK_BYTES>().0.iter().zip(pivot.as_chunks::<BLOCK_BYTES>().0);
         let mut common = BLOCK_BYTES * blocks.take_while(|(a, b)| a == b).count();
         common += value[common..].iter().zip(&pivot[common..]).take_while(|(a, b)| a == b).count();
 

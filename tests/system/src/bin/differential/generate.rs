@@ -353,7 +353,7 @@ impl Generator {
         let rev = self.revision - self.rng.between(0, 20);
         let random = LeaderKey { name: name.clone(), key: key.clone(), rev, lease };
         let known = self.leader.clone().filter(|_| self.rng.chance(80));
-        let leader = Some(known.unwrap_or(random)).filter(|_| self.rng.chance(95));
+        let leader = self.rng.chance(95).then_some(known.unwrap_or(random));
         match self.rng.below(12) {
             0..3 => Op::Lock(LockRequest { name, lease }),
             3 => Op::Unlock(UnlockRequest { key: if self.rng.chance(95) { key } else { Bytes::new() } }),

@@ -303,7 +303,8 @@ impl Applier {
 
         // After the root, so that a watcher can read the revision of its event.
         if !self.batch.changes.is_empty() {
-            let changes = self.batch.changes.drain(..).collect();
+            // An exact copy, since the hub keeps it, and the next batch reuses the buffer.
+            let changes = Vec::from_iter(self.batch.changes.drain(..));
             if lock(&replica.shared.relays).is_empty() {
                 replica.shared.hub.publish(changes);
             } else {

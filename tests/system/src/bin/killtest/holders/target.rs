@@ -196,6 +196,7 @@ fn create_certificate(dir: &Path, address: SocketAddr) -> Result<TlsConnector> {
 
     let mut roots = RootCertStore::empty();
     roots.add(pair.cert.der().clone())?;
+    #[expect(deprecated, reason = "ring is the only provider in this build")]
     let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config).into())

@@ -26,7 +26,7 @@ impl Engine for Redb {
 
     fn put(&mut self, keys: &[[u8; 8]], value: &[u8]) -> Outcome<()> {
         let mut txn = self.base.begin_write()?;
-        txn.set_durability(Durability::None);
+        txn.set_durability(Durability::None)?;
         {
             let (mut pairs, mut index) = (txn.open_table(PAIRS)?, txn.open_table(INDEX)?);
             for key in keys {

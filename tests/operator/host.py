@@ -187,5 +187,5 @@ class Host:
     def voters(self) -> set[int]:
         return {member["id"] for member in self.members() if not member.get("isLearner")}
 
-    def lists(self, other: "Host") -> bool:
+    def lists(self, other: Host) -> bool:
         return any(other.peer_url in member["peerURLs"] for member in self.members())

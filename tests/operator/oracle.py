@@ -63,7 +63,7 @@ class History:
     keys: Keys
     all_have_met: bool = False
     # For each host, the volume that was the last to begin serving it.
-    latest: dict[int, "Volume"] = field(default_factory=dict)
+    latest: dict[int, Volume] = field(default_factory=dict)
 
 
 @dataclass(eq=False)
@@ -84,7 +84,7 @@ class Volume:
     # Its first start had --initial-cluster-state=new, and no other member was running.
     started_first: bool = False
     # The volumes that have run at the same time, including itself.
-    met: set["Volume"] = field(default_factory=set)
+    met: set[Volume] = field(default_factory=set)
     # It has run while a leader was possible.
     may_have_entries: bool = False
     # The rest is known once it has served.
@@ -97,12 +97,12 @@ class Volume:
     def has_data(self) -> bool:
         return self.intact and bool(self.history or self.origin)
 
-    def has_same_data(self, other: "Volume") -> bool:
+    def has_same_data(self, other: Volume) -> bool:
         if self.history and other.history:
             return self.history is other.history
         return self.source is not None and self.source == other.source
 
-    def may_share_origin(self, other: "Volume") -> bool:
+    def may_share_origin(self, other: Volume) -> bool:
         origins = {v.history.origin if v.history else v.origin for v in (self, other) if v.has_data()}
         return len(origins) < 2
 

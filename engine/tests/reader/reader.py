@@ -199,7 +199,7 @@ class Version(NamedTuple):
     size: int = 0
     lease: int = 0
 
-    def continues(self, earlier: "Version") -> bool:
+    def continues(self, earlier: Version) -> bool:
         """Whether this version belongs to the same list as the one before it."""
         is_next = self.create == earlier.create and self.number == earlier.number + 1
         return earlier.is_put and (not self.is_put or (is_next and earlier.number % 16 != 0))
@@ -359,7 +359,7 @@ class Sums:
     total_size: int = 0
     live_size: int = 0
 
-    def append(self, other: "Sums") -> None:
+    def append(self, other: Sums) -> None:
         self.count += other.count
         self.size += other.size
         self.crc = combine(self.crc, other.crc, other.size)

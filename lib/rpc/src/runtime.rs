@@ -62,6 +62,11 @@ pub trait MissedPage: Debug + Send + Sync {
     /// Receives the bytes that the runtime has read.
     fn complete(self: Box<Self>, result: io::Result<&[u8]>);
 
+    /// Whether one read of the location is enough. If not, only [`MissedPage::read`] completes the load.
+    fn is_plain(&self) -> bool {
+        true
+    }
+
     /// The connection whose request has missed the page.
     fn connection(&self) -> u64 {
         0
@@ -92,6 +97,14 @@ impl ReadRequest for PageLoad {
 
     fn complete(self, result: io::Result<&[u8]>) {
         self.0.complete(result);
+    }
+
+    fn read_unless_plain(self) -> Option<PageLoad> {
+        if self.0.is_plain() {
+            return Some(self);
+        }
+        self.run();
+        None
     }
 
     fn connection(&self) -> u64 {

@@ -28,6 +28,8 @@ const LOAD_BYTES_MAX: usize = 16 << 20;
 #[derive(Debug)]
 struct Load {
     miss: Miss,
+    /// False for a scattered value, and for the second attempt after a bad sector.
+    is_plain: bool,
     connection: u64,
     done: oneshot::Sender<Outcome>,
 }
@@ -42,25 +44,20 @@ enum Outcome {
 impl Load {
     /// Hands a miss to the runtime at once. The result is None if the runtime shuts down first.
     fn start(runtime: &dyn Runtime, miss: Miss) -> impl Future<Output = Option<Result<(), StoreError>>> {
-        let mut loaded = Load::submit(runtime, miss.is_scattered(), miss);
+        let mut loaded = Load::submit(runtime, !miss.is_scattered(), miss);
         async move {
             loop {
                 match loaded.await.ok()? {
                     Outcome::Done(result) => return Some(result),
-                    Outcome::BadSector(miss) => loaded = Load::submit(runtime, true, miss),
+                    Outcome::BadSector(miss) => loaded = Load::submit(runtime, false, miss),
                 }
             }
         }
     }
 
-    fn submit(runtime: &dyn Runtime, blocks: bool, miss: Miss) -> oneshot::Receiver<Outcome> {
+    fn submit(runtime: &dyn Runtime, is_plain: bool, miss: Miss) -> oneshot::Receiver<Outcome> {
         let (done, loaded) = oneshot::channel();
-        let load = Box::new(Load { miss, connection: scope::connection(), done });
-        if blocks {
-            runtime.spawn_blocking(Box::new(move || load.read()));
-        } else {
-            runtime.load(PageLoad(load));
-        }
+        runtime.load(PageLoad(Box::new(Load { miss, is_plain, connection: scope::connection(), done })));
         loaded
     }
 }
@@ -71,9 +68,7 @@ impl MissedPage for Load {
     }
 
     fn read(self: Box<Self>) {
-        if self.is_awaited() {
-            drop(self.done.send(Outcome::Done(self.miss.read())));
-        }
+        drop(self.done.send(Outcome::Done(self.miss.read())));
     }
 
     fn complete(self: Box<Self>, result: io::Result<&[u8]>) {
@@ -82,6 +77,10 @@ impl MissedPage for Load {
             result => Outcome::Done(self.miss.complete(result)),
         };
         drop(self.done.send(outcome));
+    }
+
+    fn is_plain(&self) -> bool {
+        self.is_plain
     }
 
     fn connection(&self) -> u64 {

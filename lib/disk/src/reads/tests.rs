@@ -11,6 +11,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use trilith_testkit::{Rng, TempDir};
 
 use super::backlog::Backlog;
+use super::request::MAX_IN_FLIGHT_BYTES;
 use super::{ReadRequest, RingReader, ThreadReader};
 use crate::aligned::ALIGNMENT;
 
@@ -141,4 +142,46 @@ fn connections_take_turns_and_abandoned_reads_are_dropped() {
     }
     assert_eq!(String::from_iter(completed.try_iter()), "aAbBcd");
     assert_eq!(backlog.len(), 0);
+}
+
+/// A request that does its own reading. It reports its beginning, and ends when its gate is dropped.
+struct Gated {
+    len: usize,
+    began: mpsc::Sender<mpsc::Sender<()>>,
+}
+
+impl ReadRequest for Gated {
+    fn fd(&self) -> BorrowedFd<'_> {
+        unreachable!("it is no plain read")
+    }
+
+    fn range(&self) -> (u64, usize) {
+        (0, self.len)
+    }
+
+    fn complete(self, _: io::Result<&[u8]>) {
+        unreachable!("it is no plain read")
+    }
+
+    fn read_unless_plain(self) -> Option<Gated> {
+        let (gate, opened) = mpsc::channel();
+        self.began.send(gate).unwrap();
+        opened.recv().unwrap_err();
+        None
+    }
+}
+
+#[test]
+fn threads_bound_the_bytes_in_flight() {
+    static GATED: LazyLock<ThreadReader<Gated>> = LazyLock::new(ThreadReader::default);
+    let (began, gates) = mpsc::channel();
+    for _ in 0..20 {
+        GATED.push(Gated { len: MAX_IN_FLIGHT_BYTES / 2, began: began.clone() });
+    }
+
+    for _ in 0..10 {
+        let in_flight = [gates.recv().unwrap(), gates.recv().unwrap()];
+        assert!(gates.try_recv().is_err(), "a third read has begun");
+        drop(in_flight);
+    }
 }

@@ -7,7 +7,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use rustix::io::{Errno, pread};
 
 use super::backlog::Backlog;
-use super::request::{MAX_SPARE_BUFFER_BYTES, ReadRequest};
+use super::request::{MAX_IN_FLIGHT_BYTES, MAX_SPARE_BUFFER_BYTES, ReadRequest};
 use crate::aligned::{ALIGNMENT, AlignedBuf};
 
 /// Enough for 40,000 reads a second from a disk that takes 0.2 ms for each.
@@ -25,11 +25,12 @@ struct State<R> {
     queue: Backlog<R>,
     threads: usize,
     idle_threads: usize,
+    bytes_in_flight: usize,
 }
 
 impl<R> Default for ThreadReader<R> {
     fn default() -> Self {
-        let state = State { queue: Backlog::new(), threads: 0, idle_threads: 0 };
+        let state = State { queue: Backlog::new(), threads: 0, idle_threads: 0, bytes_in_flight: 0 };
         ThreadReader { state: Mutex::new(state), queued: Condvar::new() }
     }
 }
@@ -59,18 +60,35 @@ impl<R: ReadRequest> ThreadReader<R> {
     }
 
     fn serve(&self) {
+        let mut buf = AlignedBuf::with_capacity(ALIGNMENT);
         loop {
-            let mut buf = AlignedBuf::with_capacity(ALIGNMENT);
-            while buf.capacity() <= MAX_SPARE_BUFFER_BYTES {
-                read(self.next_request(), &mut buf);
+            let request = self.begin_next();
+            let (_, len) = request.range();
+            read(request, &mut buf);
+            if buf.capacity() > MAX_SPARE_BUFFER_BYTES {
+                buf = AlignedBuf::with_capacity(ALIGNMENT);
             }
+            self.finish(len);
         }
     }
 
-    fn next_request(&self) -> R {
+    fn finish(&self, len: usize) {
+        let mut state = self.lock();
+        let was_full = state.bytes_in_flight >= MAX_IN_FLIGHT_BYTES;
+        state.bytes_in_flight -= len;
+        drop(state);
+        if was_full {
+            self.queued.notify_all();
+        }
+    }
+
+    fn begin_next(&self) -> R {
         let mut state = self.lock();
         loop {
-            if let Some(request) = state.queue.pop() {
+            if state.bytes_in_flight < MAX_IN_FLIGHT_BYTES
+                && let Some(request) = state.queue.pop()
+            {
+                state.bytes_in_flight += request.range().1;
                 return request;
             }
             state.idle_threads += 1;
@@ -81,6 +99,7 @@ impl<R: ReadRequest> ThreadReader<R> {
 }
 
 fn read(request: impl ReadRequest, buf: &mut AlignedBuf) {
+    let Some(request) = request.read_unless_plain() else { return };
     let (offset, len) = request.range();
     buf.pad_to(len);
     let result = read_blocks(request.fd(), &mut buf[..len], offset);

@@ -12,15 +12,13 @@ use std::{fmt, io};
 use io_uring::{IoUring, Probe, opcode, types};
 
 use super::backlog::Backlog;
-use super::request::{MAX_SPARE_BUFFER_BYTES, ReadRequest};
+use super::request::{MAX_IN_FLIGHT_BYTES, MAX_SPARE_BUFFER_BYTES, ReadRequest};
 use super::threads::ThreadReader;
 use crate::aligned::AlignedBuf;
 use crate::seccomp::OptionalCall;
 
 /// The queue depth. Further reads wait for their turn.
 const MAX_IN_FLIGHT: usize = 64;
-/// No read begins while this many bytes are in flight, which bounds the memory for buffers.
-const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
 
 struct InFlight<R> {
     request: R,

@@ -2,7 +2,7 @@
 //!
 //! Each thread that serves requests gets its own io_uring at its first miss, and a task that drives it. That task runs
 //! after the requests that are ready, so their reads share one system call, and no read crosses a thread. Without
-//! io_uring, a few threads do the reads.
+//! io_uring, a few threads do the reads. They also do the loads that take more than one read.
 
 use std::cell::OnceCell;
 use std::io;
@@ -35,6 +35,9 @@ pub fn disable_io_uring() {
 
 /// Starts a load without waiting for it.
 pub(crate) fn start(load: PageLoad) {
+    if !load.0.is_plain() {
+        return THREADS.push(load);
+    }
     if let Err(SendError(load)) = RING.with(|ring| ring.get_or_init(spawn_ring).send(load)) {
         THREADS.push(load);
     }

@@ -1,12 +1,14 @@
 //! Range and RangeStream (R1 to R16 of `proto/reference/behaviours.md`), and their headers (H1, H2 and H4).
 
+use trilith_disk::sim::SimDisk;
+use trilith_member::config::Config;
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_rpc::status::{self, Status};
 
-use crate::harness::TestNode;
+use crate::harness::{TestNode, config};
 use crate::messages::{decode, get, get_range, keys, put, revision_of, text};
 
 /// Puts a at revision 2 (with lease 7), b at 3 and 5, c at 4, d at 6 (deleted at 7) and e at 8.
@@ -215,4 +217,25 @@ fn r15_r16_streams() {
     ] {
         assert_eq!(stream(&mut node, request), Err(want));
     }
+}
+
+#[test]
+fn a_stream_announces_the_memory_of_each_chunk() {
+    const MB: usize = 1_000_000;
+    let disk = SimDisk::new();
+    let mut node = TestNode::with(Config { max_request_bytes: 32 * MB, ..config(&disk) }, disk).unwrap();
+    for (i, bytes) in [5 * MB, 1, MB, MB, MB, MB, 6 * MB].into_iter().enumerate() {
+        node.put(&format!("k{i}"), &"v".repeat(bytes));
+    }
+
+    let handle = node.handle.clone();
+    let mut stream =
+        node.run(async move { service::kv::range_stream(&handle, get_range("k", "l")).await }).unwrap();
+    let mut attempts = Vec::new();
+    while let Some(announced) = stream.memory_bytes() {
+        let (chunk, rest) = node.run(stream.attempt_chunk()).unwrap();
+        attempts.push((announced / MB, chunk.map(|chunk| chunk.message().len() / MB)));
+        stream = rest;
+    }
+    assert_eq!(attempts, [(6, None), (10, Some(5)), (6, Some(3)), (6, Some(1)), (12, Some(6))]);
 }

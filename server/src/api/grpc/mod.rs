@@ -361,20 +361,21 @@ async fn until_leader_lost(
 
 /// Streams a range, reading the next chunk while one is sent.
 async fn range_stream(core: &Handle, request: RangeRequest, responses: &mut Responses) -> Result<(), Status> {
-    // A chunk may have twice the size that the stream aims at.
-    let chunk_bytes = 2 * core.max_request_bytes();
     let mut stream = kv::range_stream(core, request).await?;
     let sending = async {
-        loop {
+        while let Some(bytes) = stream.memory_bytes() {
             activity::enter_phase(Phase::Send);
-            let memory = responses.reserve_chunk(chunk_bytes).await?;
+            let memory = responses.reserve_chunk(bytes).await?;
             activity::enter_phase(Phase::Apply);
-            let (Some(response), rest) = stream.next_chunk().await? else { return Ok(()) };
-            if responses.send_chunk(vec![response.into()], memory).is_err() {
-                return Ok(());
+            let (chunk, rest) = stream.attempt_chunk().await?;
+            if let Some(chunk) = chunk
+                && responses.send_chunk(vec![chunk.into()], memory).is_err()
+            {
+                break;
             }
             stream = rest;
         }
+        Ok(())
     };
     overload::unless_root_is_costly(core.pools().budget(), Box::pin(sending)).await
 }

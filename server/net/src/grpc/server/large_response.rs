@@ -103,10 +103,6 @@ impl LargeResponse {
         Ok((large, memory))
     }
 
-    pub(super) fn last_chunk_bytes(&self) -> usize {
-        self.last_chunk_bytes.get()
-    }
-
     /// Charges the memory that the response keeps until its end.
     pub(super) fn charge_position(&mut self, bytes: usize) {
         self.position.resize(bytes);

@@ -25,10 +25,6 @@ use crate::grpc::frame::HEADER_BYTES;
 use crate::grpc::metrics::SendRecorder;
 use crate::rope::{Rope, guarded};
 
-/// A handler's estimate of a chunk is cut to this size, a quarter of the budget, or twice the chunk before, whichever
-/// is largest. It may be far above the real size.
-const ESTIMATE_BYTES_MAX: usize = 4 << 20;
-
 /// The client has canceled the call or disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientGone;
@@ -138,10 +134,7 @@ impl Responses {
     /// Waits for the memory of the next chunk of a large response, before the handler builds it. The first call fails
     /// if waiting does not help.
     pub async fn reserve_chunk(&mut self, bytes: usize) -> Result<Reservation, Status> {
-        let last_chunk_bytes = self.outgoing.borrow().large.as_ref().map(|large| large.last_chunk_bytes());
-        let bytes_max = ESTIMATE_BYTES_MAX.max(self.account.responses.budget().limit() / 4);
-        let bytes = bytes.min(bytes_max.max(2 * last_chunk_bytes.unwrap_or(0)));
-        if last_chunk_bytes.is_some() {
+        if self.outgoing.borrow().large.is_some() {
             return reserve_chunk(&self.outgoing, bytes).await;
         }
         let (large, memory) = LargeResponse::begin(Rc::clone(&self.account), bytes, Waiter::Read).await?;

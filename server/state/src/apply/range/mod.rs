@@ -275,6 +275,18 @@ impl Totals {
     }
 }
 
+/// Where [`Cursor::put_fitting_pairs`] has stopped.
+#[derive(Debug, Clone, Copy)]
+pub enum Stop {
+    /// Before a pair.
+    Before {
+        /// The encoded size of that pair.
+        next_bytes: usize,
+    },
+    /// After the last pair.
+    End(Totals),
+}
+
 /// A position among the pairs of a response, by default the first. All calls must get the same root and request.
 #[derive(Debug, Default)]
 pub struct Cursor {
@@ -331,6 +343,28 @@ impl Cursor {
             pair.put(request, FIELD_KVS, budget, kvs).map(|()| true)
         })?;
         Ok((pairs, end))
+    }
+
+    /// Like [`Cursor::put_pairs`], but `kvs` never exceeds `bytes_max`, even if that leaves it empty.
+    pub fn put_fitting_pairs(
+        &mut self,
+        view: View<'_>,
+        request: &RangeRequest,
+        (pairs_max, bytes_max): (usize, usize),
+        kvs: &mut BytesMut,
+    ) -> Result<(usize, Stop), ReadError> {
+        let mut pairs = 0;
+        let mut next_bytes = 0;
+        let end = self.advance(view, request, &mut { Budget::UNLIMITED }, |mut pair, budget| {
+            next_bytes = pair.field_len(request, FIELD_KVS)?;
+            if pairs == pairs_max || kvs.len() + next_bytes > bytes_max {
+                return Ok(false);
+            }
+            pairs += 1;
+            kvs.reserve(next_bytes);
+            pair.put(request, FIELD_KVS, budget, kvs).map(|()| true)
+        })?;
+        Ok((pairs, end.map_or(Stop::Before { next_bytes }, Stop::End)))
     }
 
     /// Hands pairs to `each` until it declines one by returning false. The next call begins with that one. Returns the

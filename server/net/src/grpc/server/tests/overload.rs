@@ -142,12 +142,11 @@ impl Routes for Service {
                     Ok(())
                 })
             }
-            // Like a RangeStream with a huge --max-request-bytes.
+            // Like a RangeStream of very large values.
             "/t.T/Chunks" => {
                 call.server_streaming(async move |request: KeyValue, responses: &mut Responses| {
                     loop {
-                        let memory = responses.reserve_chunk(1 << 30).await?;
-                        assert!(memory.bytes() <= 4 * MIB);
+                        let memory = responses.reserve_chunk(4 * MIB).await?;
                         if responses.send_chunk(vec![Response::of(&pair(LARGE)).into()], memory).is_err() {
                             return Ok(());
                         }

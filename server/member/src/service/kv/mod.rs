@@ -3,9 +3,10 @@
 //! A serializable read takes the published root. A linearizable read first joins a read-index round, and waits until
 //! that index is applied. A read that exceeds a small budget starts again on the blocking pool.
 
+mod stream;
+
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use trilith_engine::{Root, View};
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
@@ -14,13 +15,12 @@ use trilith_proto::etcdserverpb::{
 };
 use trilith_rpc::blocking;
 use trilith_rpc::pool::Pool;
-use trilith_rpc::response::{Body, Response, put_embedded};
-use trilith_rpc::runtime::Runtime;
+use trilith_rpc::response::{Body, Response};
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::auth::permit;
 use trilith_state::apply::command::Command;
 use trilith_state::apply::deferred::{self, Deferred};
-use trilith_state::apply::range::{self, Budget, Cursor, ReadError, Totals};
+use trilith_state::apply::range::{self, Budget, ReadError};
 use trilith_state::apply::txn::{self, Execution, Path, TxnError, TxnState};
 use trilith_state::apply::{list, quota};
 use trilith_state::cold;
@@ -30,14 +30,12 @@ use super::duplicate_keys;
 use crate::core::Handle;
 use crate::request_log::{slow, trace};
 
+pub use self::stream::{RangeStream, range_stream};
+
 /// The step of a read trace in which the store is read.
 const READ_STORE: &str = "range keys from the store";
 /// Bytes reserved for a response that may hold a pair.
 const RESPONSE_BYTES: usize = 256;
-/// Field number in RangeStreamResponse.
-const FIELD_RANGE_RESPONSE: u32 = 1;
-/// The number of keys in the first chunk of a stream, as in etcd.
-const FIRST_CHUNK_KEYS: usize = 10;
 
 /// Reads an interval of keys.
 pub async fn range(handle: &Handle, request: RangeRequest) -> Result<Body, Status> {
@@ -290,91 +288,5 @@ fn check_op(op: &RequestOp, max_ops: usize) -> Result<(), Status> {
         Some(Op::RequestDeleteRange(delete)) => check_delete(delete),
         Some(Op::RequestTxn(txn)) => check_txn(txn, max_ops),
         None => Err(status::KEY_NOT_FOUND),
-    }
-}
-
-/// A range whose response is streamed in chunks. All chunks come from the same root.
-#[derive(Debug)]
-pub struct RangeStream {
-    runtime: &'static dyn Runtime,
-    root: Root,
-    request: RangeRequest,
-    header: ResponseHeader,
-    chunk_bytes: usize,
-    chunk_keys: usize,
-    /// The pairs that the limit still allows. It caps the chunks only in key order.
-    pairs_left: usize,
-    /// The position of the next chunk. None after the last message.
-    next: Option<Cursor>,
-}
-
-/// Starts a range whose response is streamed in chunks.
-pub async fn range_stream(handle: &Handle, request: RangeRequest) -> Result<RangeStream, Status> {
-    check_range(&request)?;
-    if range::has_explicit_sort(&request) {
-        return Err(status::RANGE_STREAM_SORT);
-    }
-    if range::has_filters(&request) {
-        return Err(status::RANGE_STREAM_FILTER);
-    }
-
-    if !request.serializable {
-        handle.read_point().await?;
-    }
-    let root = handle.root();
-    permit::range(&handle.guard(&root)?, &request)?;
-    handle.metrics().ranges_done.inc();
-
-    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-    Ok(RangeStream {
-        runtime: handle.runtime(),
-        header: header(handle, &root),
-        chunk_bytes: handle.max_request_bytes(),
-        chunk_keys: FIRST_CHUNK_KEYS,
-        pairs_left: limit.filter(|_| range::sorted_order(&request).is_none()).unwrap_or(usize::MAX),
-        next: Some(Cursor::within(Some(handle.pools().budget()))),
-        root,
-        request,
-    })
-}
-
-impl RangeStream {
-    /// Returns the next message, and the stream to continue with. There is no message after the last one.
-    pub async fn next_chunk(mut self) -> Result<(Option<Response>, RangeStream), Status> {
-        let Some(next) = self.next.take() else { return Ok((None, self)) };
-        blocking::read(self.runtime, move || {
-            trilith_failpoint::hit("beforeRangeStreamChunk");
-            Ok((Some(self.chunk(next)?), self))
-        })
-        .await
-    }
-
-    /// Encodes the message that begins at `cursor`, and records where the next one begins. As in etcd's Range, a sort
-    /// target without an order sorts too.
-    fn chunk(&mut self, mut cursor: Cursor) -> Result<Response, ReadError> {
-        let (view, keys) = (self.root.view().scanning(), self.chunk_keys.min(self.pairs_left));
-        // Bounds the memory held for a client when large values follow small ones.
-        let bytes_max = self.chunk_bytes.saturating_mul(2).max(1);
-        let mut kvs = BytesMut::with_capacity(RESPONSE_BYTES);
-        let (pairs, end) = cursor.put_pairs(view, &self.request, (keys, bytes_max), &mut kvs)?;
-        self.pairs_left = self.pairs_left.checked_sub(pairs).expect("a stream stays within its limit");
-        self.chunk_keys = self.next_chunk_keys(keys, kvs.len());
-
-        match end {
-            Some(Totals { more, count }) => kvs = range::last_chunk(&self.header, &kvs, more, count),
-            None => self.next = Some(cursor),
-        }
-        Ok(Response::build(kvs.len() + RESPONSE_BYTES, |buf| put_embedded(buf, FIELD_RANGE_RESPONSE, &kvs)))
-    }
-
-    /// The number of keys in the next chunk, given that `keys` keys took `bytes` bytes. Adapts as in etcd.
-    fn next_chunk_keys(&self, keys: usize, bytes: usize) -> usize {
-        if bytes < self.chunk_bytes / 2 {
-            keys.saturating_mul(2)
-        } else if bytes > self.chunk_bytes.saturating_mul(2) {
-            (keys / 2).max(1)
-        } else {
-            self.chunk_keys
-        }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// Quotes a string like Go's `%q`: printable characters are kept, and bytes that are not UTF-8 become `\xNN`.
 pub fn quote(bytes: &[u8]) -> String {
     format!("\"{}\"", escape(bytes))
@@ -60,9 +62,7 @@ fn push_hex(out: &mut String, bytes: &[u8]) {
 
 /// Whether Go prints a character outside ASCII: a letter, mark, number, punctuation or symbol.
 fn is_printable(c: char) -> bool {
-    // `escape_debug` keeps exactly these characters. It escapes a mark at the start of a string, hence the letter.
-    let string: String = ['a', c].iter().collect();
-    string.escape_debug().eq(string.chars())
+    !matches!(c.general_category_group(), GeneralCategoryGroup::Separator | GeneralCategoryGroup::Other)
 }
 
 /// Parses the Go string literal, in double quotes or backquotes, at the start of `input`. Returns its value and the

@@ -25,7 +25,7 @@ pub use file::{Disk, Entry, File, Open, Usage, is_no_space};
 pub use layer::{Layer, Layered};
 pub use overlay::Overlay;
 pub use read_time::{time_in_reads, timed_read};
-pub use reads::{ReadRequest, RingReader, ThreadReader};
+pub use reads::{APPLY_CONNECTION, ReadRequest, RingReader, ThreadReader};
 pub use real::{RealDisk, ignore_unsyncable, is_bad_sector};
 pub use seccomp::OptionalCall;
 pub use space::{free_bytes, privileged_bytes, unused_bytes, writable_bytes_max};

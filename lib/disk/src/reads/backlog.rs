@@ -3,7 +3,7 @@
 //! A client can ask for more than the disk delivers in minutes. So connections take turns by bytes, and a read whose
 //! caller has left is never begun.
 
-use super::request::ReadRequest;
+use super::request::{APPLY_CONNECTION, ReadRequest};
 use crate::turns::Turns;
 
 #[derive(Debug)]
@@ -26,7 +26,9 @@ impl<R> Backlog<R> {
 impl<R: ReadRequest> Backlog<R> {
     pub(super) fn push(&mut self, request: R) {
         let (_, bytes) = request.range();
-        self.reads.push(request.connection(), bytes, request);
+        let connection = request.connection();
+        let cost = if connection == APPLY_CONNECTION { 1 } else { bytes };
+        self.reads.push(connection, cost, request);
         self.len += 1;
     }
 

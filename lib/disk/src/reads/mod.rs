@@ -9,6 +9,6 @@ mod tests;
 mod threads;
 mod uring;
 
-pub use request::ReadRequest;
+pub use request::{APPLY_CONNECTION, ReadRequest};
 pub use threads::ThreadReader;
 pub use uring::RingReader;

@@ -3,6 +3,9 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 
+/// Stands for the connection of the reads that committed entries need. They go first: all writes wait for them.
+pub const APPLY_CONNECTION: u64 = u64::MAX;
+
 /// Buffers up to this size are reused. Larger ones would hold much memory for rare reads.
 pub(super) const MAX_SPARE_BUFFER_BYTES: usize = 32 << 10;
 /// A reader begins no read while this many bytes are in flight, which bounds the memory for buffers.

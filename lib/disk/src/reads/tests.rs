@@ -11,7 +11,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use trilith_testkit::{Rng, TempDir};
 
 use super::backlog::Backlog;
-use super::request::MAX_IN_FLIGHT_BYTES;
+use super::request::{APPLY_CONNECTION, MAX_IN_FLIGHT_BYTES};
 use super::{ReadRequest, RingReader, ThreadReader};
 use crate::aligned::ALIGNMENT;
 
@@ -120,7 +120,7 @@ impl ReadRequest for Named {
     }
 
     fn connection(&self) -> u64 {
-        u64::from(self.name.is_uppercase())
+        if self.name.is_numeric() { APPLY_CONNECTION } else { u64::from(self.name.is_uppercase()) }
     }
 
     fn is_awaited(&self) -> bool {
@@ -133,14 +133,14 @@ fn connections_take_turns_and_abandoned_reads_are_dropped() {
     let file = Arc::new(File::open("/dev/zero").unwrap());
     let (done, completed) = mpsc::channel();
     let mut backlog = Backlog::new();
-    for name in "abcxxdxAB".chars() {
+    for name in "abcxxdxAB123".chars() {
         backlog.push(Named { file: Arc::clone(&file), name, done: done.clone() });
     }
 
     while let Some(request) = backlog.pop() {
         request.complete(Ok(&[]));
     }
-    assert_eq!(String::from_iter(completed.try_iter()), "aAbBcd");
+    assert_eq!(String::from_iter(completed.try_iter()), "123aAbBcd");
     assert_eq!(backlog.len(), 0);
 }
 

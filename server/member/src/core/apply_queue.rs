@@ -10,9 +10,11 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
+use trilith_disk::APPLY_CONNECTION;
 use trilith_engine::View;
 use trilith_raft::{Body, Committed};
 use trilith_rpc::runtime::Task;
+use trilith_rpc::scope::{self, Scope};
 use trilith_state::apply::command::{self, Request};
 use trilith_state::apply::prefetch::Prefetch;
 
@@ -156,6 +158,7 @@ impl ApplyQueue {
 
         if held_back > 0 {
             let loaded = prefetch.load(shared.runtime, shared.reader.clone());
+            let loaded = Scope::new(APPLY_CONNECTION).enter(|| scope::for_current_connection(loaded));
             // The store records damage, and the writer meets it again if the page matters.
             let loaded = Box::pin(async move { drop(loaded.await) });
             let deadline = shared.now() + shared.limits.request_timeout;

@@ -182,8 +182,8 @@ async fn send_parts(
     let part_bytes = (PART_BYTES + parts.item_bytes_max()).min(HEADER_BYTES + message_bytes as usize);
 
     // Until the first part is ready, nothing is sent, and a failure is an ordinary status.
+    let waiter = execution.waiter();
     let first = pin!(async {
-        let waiter = execution.waiter();
         let _permit;
         // What was reserved before the response was measured is too little for a very large value.
         let (mut large, memory) = match execution.memory.filter(|_| part_bytes <= LONG_READ_BYTES) {
@@ -207,6 +207,7 @@ async fn send_parts(
     let ((mut part, mut rest), mut memory) = match first {
         Some(Ok(first)) => first,
         Some(Err(status)) => {
+            let status = super::unary::failure_of(waiter, status);
             recorder.end(&status);
             return outgoing.borrow_mut().finish(Err(status));
         }

@@ -16,6 +16,7 @@ use trilith_rpc::lasting;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::response::Response;
 use trilith_rpc::scope::Scope;
+use trilith_rpc::slow_readers;
 use trilith_rpc::status::{self, Code, Status};
 
 use super::account::Account;
@@ -44,6 +45,11 @@ const RESPONSE_DROPPED: Status = Status::new(
     Code::ResourceExhausted,
     "trilith: the request was applied, but its response was dropped for lack of memory; read responses faster",
 );
+
+/// The status for a call that has failed. An evicted write must not look like a read, which has had no effect.
+pub(super) fn failure_of(waiter: Waiter, status: Status) -> Status {
+    if waiter == Waiter::Write && status == slow_readers::EVICTED { RESPONSE_DROPPED } else { status }
+}
 
 /// Whether the budget is exceeded by half, or the process is nearly out of memory.
 fn is_overdrawn(budget: &Pool) -> bool {
@@ -127,7 +133,7 @@ impl Execution {
             });
 
             match finished.await {
-                Some(outcome) => return outcome,
+                Some(outcome) => return outcome.map_err(|status| failure_of(self.waiter(), status)),
                 None if self.scope.is_in_long_read => {
                     if permit.is_none() {
                         permit = Box::pin(account.long_reads.acquire()).await.ok();

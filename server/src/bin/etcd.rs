@@ -232,7 +232,7 @@ unsafe impl GlobalAlloc for Allocator {
 }
 
 /// The layout to request from mimalloc: while memory is tight, a large block gets a mapping of its own. The changed
-/// alignment does not matter later, because mimalloc frees a block by its address alone.
+/// alignment does not matter later, because mimalloc uses the layout only to free small blocks.
 fn placed(layout: Layout) -> Layout {
     if layout.size() >= LARGE_BLOCK_BYTES && IS_TIGHT.load(Ordering::Relaxed) {
         return layout.align_to(OWN_MAPPING_ALIGN).unwrap_or(layout);

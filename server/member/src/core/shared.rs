@@ -32,6 +32,9 @@ use crate::start::Ids;
 
 /// The log is one queue, so a small write waits for all large ones in flight. This much fills a follower's window.
 const LARGE_WRITES_BYTES_MAX: usize = 4 << 20;
+/// The pages that all writes together may be waiting for. Each takes half a KiB meanwhile, and the disk needs far
+/// fewer to be busy.
+const LOADING_PAGES_MAX: usize = 4096;
 
 /// The alignment keeps the reference count, which every request changes, off the cache lines that the core reads.
 #[derive(Debug)]
@@ -51,6 +54,8 @@ pub(super) struct Shared {
     pub(super) relays: Mutex<Vec<Arc<Mailbox>>>,
     /// Large writes, from their submission until they are applied.
     pub(super) large_writes: Arc<Pool>,
+    /// Counts the pages that writes load before they are proposed.
+    pub(super) loading_pages: Arc<Pool>,
     pub(super) lessor: Mutex<Lessor>,
     lease_memory: Mutex<Reservation>,
     pub(super) write_limits: Mutex<WriteLimits>,
@@ -141,6 +146,7 @@ impl Shared {
             inbox: Inbox::default(),
             relays: Mutex::default(),
             large_writes: Pool::new(LARGE_WRITES_BYTES_MAX),
+            loading_pages: Pool::new(LOADING_PAGES_MAX),
             lessor: Mutex::new(lessor),
             lease_memory: Mutex::new(config.pools.connections.charge(0)),
             write_limits: Mutex::default(),

@@ -393,6 +393,22 @@ fn a_load_names_its_connection_and_ends_with_its_caller() {
 }
 
 #[test]
+fn writes_take_turns_to_load_their_pages() {
+    let (mut member, handle) = Member::cold();
+    let delete = |n: usize| crate::messages::delete(&key(n * 100), &key(n * 100 + 50));
+    let mut calls = Vec::from_iter((0..40).map(|n| Box::pin(kv::delete_range(&handle, delete(n)))));
+    assert!(calls.iter_mut().all(|call| poll(call.as_mut()).is_pending()));
+
+    // Each may miss 512 pages, but has only missed one of a branch so far.
+    let loads = member.take_loads();
+    assert_eq!(loads.len(), 8);
+    loads.into_iter().for_each(PageLoad::run);
+    for call in calls {
+        assert_eq!(decode::<pb::DeleteRangeResponse>(member.run(call).unwrap()).deleted, 50);
+    }
+}
+
+#[test]
 fn a_large_value_is_left_to_the_long_reads() {
     let mut member = Member::open(TempDir::new("cold"));
     let handle = member.ready();

@@ -63,6 +63,31 @@ impl Prefetch {
     }
 }
 
+/// About the most pages that a command can miss at a time.
+pub fn misses_max(command: &Command) -> usize {
+    match command {
+        Command::DeleteRange(delete) => keys_max(&delete.range_end),
+        Command::Txn(txn) => keys_max_of_txn(txn),
+        Command::LeaseRevoke(_) => LISTED_KEYS_MAX,
+        _ => 1,
+    }
+}
+
+fn keys_max(range_end: &[u8]) -> usize {
+    if range_end.is_empty() { 1 } else { LISTED_KEYS_MAX }
+}
+
+fn keys_max_of_txn(txn: &TxnRequest) -> usize {
+    let compared = txn.compare.iter().map(|compare| keys_max(&compare.range_end));
+    let operated = txn.success.iter().chain(&txn.failure).map(|op| match &op.request {
+        Some(Op::RequestDeleteRange(delete)) => keys_max(&delete.range_end),
+        Some(Op::RequestRange(range)) => keys_max(&range.range_end),
+        Some(Op::RequestTxn(nested)) => keys_max_of_txn(nested),
+        Some(Op::RequestPut(_)) | None => 1,
+    });
+    compared.chain(operated).sum()
+}
+
 /// Records the first missing page for each key of a command. Returns whether there was any.
 fn find_misses(view: View<'_>, command: &Command, needs_response: bool, misses: &mut Misses) -> bool {
     let before = misses.pages();

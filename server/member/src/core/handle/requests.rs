@@ -8,6 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use trilith_engine::{Root, StoreError};
 use trilith_proto::etcdserverpb::AlarmType;
 use trilith_proto::raftpb;
 use trilith_rpc::activity::{self, Phase};
@@ -17,7 +18,7 @@ use trilith_rpc::status::{self, Code, Status};
 use trilith_rpc::{blocking, scope};
 use trilith_state::apply::Outcome;
 use trilith_state::apply::command::{self, Command};
-use trilith_state::apply::prefetch::Prefetch;
+use trilith_state::apply::prefetch::{self, Prefetch};
 use trilith_state::auth::Identity;
 use trilith_telemetry::metrics::Stopwatch;
 
@@ -166,15 +167,16 @@ impl Handle {
         let (responder, response) = oneshot::channel();
         let mut proposal =
             Proposal { id, data, started: self.now(), stopwatch, turn, responder: responder.into() };
-        let prefetch = if must_wait { Prefetch::with_responses() } else { self.prefetch(command) };
-        if !awaits_space && !must_wait && prefetch.misses().is_empty() {
+        let mut is_cold = !must_wait && self.is_cold(command);
+        if !awaits_space && !must_wait && !is_cold {
             relay::propose(&self.shared, proposal)?;
             return Ok(Submitted::Queued(response));
         }
 
         let (handle, command) = (self.clone(), command.clone());
         Ok(Submitted::Delayed(Box::pin(async move {
-            let (shared, limit, mut prefetch) = (&handle.shared, handle.request_timeout(), prefetch);
+            let shared = &handle.shared;
+            let limit = handle.request_timeout();
             if must_wait {
                 activity::enter_phase(Phase::Queue);
                 let turn =
@@ -182,12 +184,18 @@ impl Handle {
                 proposal.turn = Some(turn.ok_or(status::TOO_MANY_REQUESTS)?);
                 // A write that times out in the log has an unknown outcome, so it gets the whole time there.
                 proposal.started = handle.now();
-                prefetch = handle.prefetch(&command);
+                is_cold = handle.is_cold(&command);
             }
 
-            activity::enter_phase(Phase::DiskRead);
-            let loaded = timeout(shared.runtime, limit, handle.load_pages(prefetch, &command)).await;
-            loaded.ok_or(if shared.is_damaged() { status::TIMEOUT } else { status::TOO_MANY_REQUESTS })??;
+            if is_cold {
+                activity::enter_phase(Phase::DiskRead);
+                let loaded = timeout(shared.runtime, limit, handle.load_pages(&command)).await;
+                loaded.ok_or(if shared.is_damaged() {
+                    status::TIMEOUT
+                } else {
+                    status::TOO_MANY_REQUESTS
+                })??;
+            }
             // Other writes may have filled the disk since the first check.
             if handle.awaits_space() && needs_space(&command) {
                 handle.wait_for_space().await?;
@@ -217,23 +225,26 @@ impl Handle {
         timeout(self.shared.runtime, self.request_timeout(), decided).await.ok_or(status::NO_SPACE)
     }
 
-    /// Finds the pages that a command needs and that are not cached.
-    fn prefetch(&self, command: &Command) -> Prefetch {
-        let (root, mut prefetch) = (self.root(), Prefetch::with_responses());
-        if root.view().may_be_cold() {
-            prefetch.add(root.view(), command);
-        }
-        prefetch
+    /// Whether a command needs pages that are not cached.
+    fn is_cold(&self, command: &Command) -> bool {
+        let root = self.root();
+        root.view().may_be_cold() && !prefetch_of(&root, command).misses().is_empty()
+    }
+
+    /// Loads the pages of a command in its turn. Until then it keeps none of its misses, which may be hundreds.
+    async fn try_load_pages(&self, command: &Command) -> Result<(), StoreError> {
+        let turns = &self.shared.loading_pages;
+        let _turn = turns.reserve(prefetch::misses_max(command).min(turns.turn_bytes_max())).await;
+        let prefetch = prefetch_of(&self.root(), command);
+        prefetch.load(self.runtime(), self.reader()).await
     }
 
     /// Loads the pages of a command, and waits for the repair of damaged ones.
-    async fn load_pages(&self, mut prefetch: Prefetch, command: &Command) -> Result<(), Status> {
+    async fn load_pages(&self, command: &Command) -> Result<(), Status> {
         let since = self.now();
-        while let Err(damage) = prefetch.load(self.runtime(), self.reader()).await {
+        while let Err(damage) = self.try_load_pages(command).await {
             let repaired = self.wait_for_repair(since, damage.into()).await;
             repaired.map_err(|error| if error.code == Code::Internal { status::CORRUPT } else { error })?;
-            prefetch = Prefetch::with_responses();
-            prefetch.add(self.root().view(), command);
         }
         Ok(())
     }
@@ -424,6 +435,13 @@ impl Handle {
             None => Ok(()),
         }
     }
+}
+
+/// Finds the pages that a command of this member's client needs, and that are not cached.
+fn prefetch_of(root: &Root, command: &Command) -> Prefetch {
+    let mut prefetch = Prefetch::with_responses();
+    prefetch.add(root.view(), command);
+    prefetch
 }
 
 #[cfg(test)]

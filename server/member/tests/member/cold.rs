@@ -409,6 +409,19 @@ fn writes_take_turns_to_load_their_pages() {
 }
 
 #[test]
+fn a_write_loads_no_range_of_a_branch_that_it_does_not_take() {
+    let (mut member, handle) = Member::cold();
+    member.run(kv::put(&handle, put(&key(0), "first"))).unwrap();
+
+    let request = txn(vec![op_put(&key(0), "second")], vec![op_get(&key(3000))]);
+    let mut call = pin!(kv::txn(&handle, request));
+    while poll(call.as_mut()).map(Result::unwrap).is_pending() {
+        assert_eq!(member.take_loads().len(), 0);
+        member.step();
+    }
+}
+
+#[test]
 fn a_large_value_is_left_to_the_long_reads() {
     let mut member = Member::open(TempDir::new("cold"));
     let handle = member.ready();

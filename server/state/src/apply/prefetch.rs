@@ -3,17 +3,19 @@
 //! This is only a prediction, and changes no result: the writer itself reads any page that is still missing.
 //!
 //! These reads still block the core: users, members and alarms; the keys after the first 512 of a delete that is not a
-//! long entry; old revisions in a write transaction; and the first cold write to a warm store.
+//! long entry; old revisions in a write transaction, and the ranges of a branch that it was not expected to take; and
+//! the first cold write to a warm store.
 
 use trilith_engine::{KeyRange, Reader, StoreError, TreeId, View};
 use trilith_proto::etcdserverpb::compare::CompareTarget;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
-use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use trilith_rpc::runtime::Runtime;
 
 use super::command::Command;
-use super::range::key_range;
-use crate::cold::Misses;
+use super::range::{Budget, key_range};
+use super::txn::{TxnError, comparisons_hold};
+use crate::cold::{Misses, ReadFailure};
 
 /// The keys of intervals and leases that are visited for one command. It bounds the time of a search.
 const LISTED_KEYS_MAX: usize = 512;
@@ -129,13 +131,39 @@ impl Search<'_> {
         );
     }
 
-    /// Visits both branches, because earlier entries may still change the outcome. The decoder bounds the recursion.
+    /// Visits the writes of both branches, because earlier entries may still change the outcome. But it leaves out the
+    /// ranges of the unlikely branch, which can be many times the work. The decoder bounds the recursion.
     fn txn(&mut self, txn: &TxnRequest) {
         for compare in &txn.compare {
             let by_value = compare.target == CompareTarget::Value as i32;
             self.interval(key_range(&compare.key, &compare.range_end), usize::MAX, by_value);
         }
-        for op in txn.success.iter().chain(&txn.failure) {
+
+        let needs_response = self.needs_response;
+        let likely = if needs_response { self.likely_branches(txn) } else { [false; 2] };
+        for (ops, is_likely) in [&txn.success, &txn.failure].into_iter().zip(likely) {
+            self.needs_response = is_likely;
+            self.operations(ops);
+        }
+        self.needs_response = needs_response;
+    }
+
+    /// Whether the branches for success and failure would be taken now. Neither is, until a later search finds the
+    /// compared keys cached. Both may be, if the comparisons are long.
+    fn likely_branches(&self, txn: &TxnRequest) -> [bool; 2] {
+        let has_reads = |op: &RequestOp| !matches!(op.request, Some(Op::RequestPut(_)));
+        if !txn.success.iter().chain(&txn.failure).any(has_reads) {
+            return [true; 2];
+        }
+        match comparisons_hold(self.view, txn, &mut { Budget::INLINE }).map_err(TxnError::into_store_error) {
+            Ok(holds) => [holds, !holds],
+            Err(Ok(_)) => [false; 2],
+            Err(Err(_)) => [true; 2],
+        }
+    }
+
+    fn operations(&mut self, ops: &[RequestOp]) {
+        for op in ops {
             match &op.request {
                 Some(Op::RequestPut(put)) => self.put(put),
                 Some(Op::RequestDeleteRange(delete)) => self.delete(delete),

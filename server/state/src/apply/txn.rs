@@ -176,13 +176,7 @@ impl Path {
 
 /// Evaluates all comparisons on one state: those of the transaction, and those nested in the branch taken.
 pub fn decide(view: View<'_>, request: &TxnRequest, budget: &mut Budget) -> Result<Path, TxnError> {
-    let mut path = Path { succeeded: true, nested: Vec::new() };
-    for compare in &request.compare {
-        if !holds(view, compare, budget)? {
-            path.succeeded = false;
-            break;
-        }
-    }
+    let mut path = Path { succeeded: comparisons_hold(view, request, budget)?, nested: Vec::new() };
 
     // Nested comparisons too see the state before the transaction, as in etcd.
     for op in path.ops(request) {
@@ -192,6 +186,20 @@ pub fn decide(view: View<'_>, request: &TxnRequest, budget: &mut Budget) -> Resu
         }
     }
     Ok(path)
+}
+
+/// Evaluates a transaction's own comparisons.
+pub(super) fn comparisons_hold(
+    view: View<'_>,
+    request: &TxnRequest,
+    budget: &mut Budget,
+) -> Result<bool, TxnError> {
+    for compare in &request.compare {
+        if !holds(view, compare, budget)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Evaluates a comparison, which must hold for every key of its interval. Without any key, values never match, and

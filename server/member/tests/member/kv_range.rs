@@ -239,3 +239,16 @@ fn a_stream_announces_the_memory_of_each_chunk() {
     }
     assert_eq!(attempts, [(6, None), (10, Some(5)), (6, Some(3)), (6, Some(1)), (12, Some(6))]);
 }
+
+#[test]
+fn a_stream_has_small_chunks_while_the_budget_is_short() {
+    let mut node = TestNode::new();
+    for i in 0..5 {
+        node.put(&format!("k{i}"), &"v".repeat(100_000));
+    }
+
+    let budget = node.handle.pools().budget();
+    let _others = budget.charge(budget.limit() / 2);
+    let chunks = stream(&mut node, get_range("k", "l")).unwrap();
+    assert_eq!(Vec::from_iter(chunks.iter().map(|chunk| chunk.kvs.len())), [2, 2, 1]);
+}

@@ -3,10 +3,13 @@
 //! The size of a chunk is bounded before it is read, so the sender can first wait for its memory. A pair that exceeds
 //! the usual bound is found by an attempt that yields nothing, and then gets a chunk of its own.
 
+use std::sync::Arc;
+
 use bytes::BytesMut;
 use trilith_engine::Root;
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use trilith_rpc::blocking;
+use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Response, put_embedded};
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::{self, Status};
@@ -21,6 +24,8 @@ use crate::core::Handle;
 const FIELD_RANGE_RESPONSE: u32 = 1;
 /// The number of keys in the first chunk of a stream, as in etcd.
 const FIRST_CHUNK_KEYS: usize = 10;
+/// A chunk may have this much however short the budget is.
+const CHUNK_BYTES_MIN: usize = 256 << 10;
 /// Each step from the store to the connection copies the chunk, and then drops its source.
 const COPIES: usize = 2;
 
@@ -38,8 +43,9 @@ pub struct RangeStream {
     pairs_left: usize,
     /// The position of the next chunk. None after the last message.
     next: Option<Cursor>,
-    /// The size of the pair at that position, or 0 before the first attempt.
-    next_pair_bytes: usize,
+    /// The bound on the next chunk.
+    bytes_max: usize,
+    budget: Arc<Pool>,
 }
 
 /// Starts a range whose response is streamed in chunks.
@@ -60,18 +66,26 @@ pub async fn range_stream(handle: &Handle, request: RangeRequest) -> Result<Rang
     handle.metrics().ranges_done.inc();
 
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
+    // etcd follows a raised limit too. That would only cost memory, and most clients refuse more than 4 MiB.
+    let chunk_bytes = handle.max_request_bytes().min(DEFAULT_MAX_REQUEST_BYTES);
+    let budget = handle.pools().budget();
     Ok(RangeStream {
         runtime: handle.runtime(),
         header: header(handle, &root),
-        // etcd follows a raised limit too. That would only cost memory, and most clients refuse more than 4 MiB.
-        chunk_bytes: handle.max_request_bytes().min(DEFAULT_MAX_REQUEST_BYTES),
+        chunk_bytes,
         chunk_keys: FIRST_CHUNK_KEYS,
         pairs_left: limit.filter(|_| range::sorted_order(&request).is_none()).unwrap_or(usize::MAX),
-        next: Some(Cursor::within(Some(handle.pools().budget()))),
-        next_pair_bytes: 0,
+        next: Some(Cursor::within(Some(budget))),
+        bytes_max: affordable_bytes(budget, chunk_bytes),
+        budget: Arc::clone(budget),
         root,
         request,
     })
+}
+
+/// The size that a chunk may have now. Slow clients keep theirs for long, so they get small ones once memory is short.
+fn affordable_bytes(budget: &Pool, chunk_bytes: usize) -> usize {
+    (range::spare_bytes(budget) / COPIES).max(CHUNK_BYTES_MIN).min(2 * chunk_bytes)
 }
 
 impl RangeStream {
@@ -86,7 +100,7 @@ impl RangeStream {
 
     /// The most memory that the next attempt takes. None after the last message.
     pub fn memory_bytes(&self) -> Option<usize> {
-        self.next.is_some().then(|| COPIES * self.bytes_max())
+        self.next.is_some().then(|| COPIES * self.bytes_max)
     }
 
     /// Like [`RangeStream::next_chunk`], but there is also no message if it needs more than
@@ -100,10 +114,6 @@ impl RangeStream {
         .await
     }
 
-    fn bytes_max(&self) -> usize {
-        (2 * self.chunk_bytes).max(self.next_pair_bytes)
-    }
-
     /// Encodes the message that begins at `cursor`, and records where the next one begins. As in etcd's Range, a sort
     /// target without an order sorts too.
     fn chunk(&mut self, mut cursor: Cursor) -> Result<Option<Response>, ReadError> {
@@ -111,15 +121,15 @@ impl RangeStream {
         let keys = self.chunk_keys.min(self.pairs_left);
         let mut kvs = BytesMut::with_capacity(RESPONSE_BYTES);
         let (pairs, stop) =
-            cursor.put_fitting_pairs(view, &self.request, (keys, self.bytes_max()), &mut kvs)?;
+            cursor.put_fitting_pairs(view, &self.request, (keys, self.bytes_max), &mut kvs)?;
         self.pairs_left = self.pairs_left.checked_sub(pairs).expect("a stream stays within its limit");
 
         match stop {
             Stop::End(Totals { more, count }) => kvs = range::last_chunk(&self.header, &kvs, more, count),
             Stop::Before { next_bytes } => {
-                assert!(pairs > 0 || next_bytes > self.bytes_max(), "the next attempt makes progress");
+                assert!(pairs > 0 || next_bytes > self.bytes_max, "the next attempt makes progress");
                 self.next = Some(cursor);
-                self.next_pair_bytes = next_bytes;
+                self.bytes_max = affordable_bytes(&self.budget, self.chunk_bytes).max(next_bytes);
                 if pairs == 0 {
                     return Ok(None);
                 }

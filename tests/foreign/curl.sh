@@ -29,6 +29,8 @@ def own(value):
         return {name: "own" if name in OWN else own(item) for name, item in value.items()}
     return [own(item) for item in value] if isinstance(value, list) else value
 for line in sys.stdin:
+    # Depending on a hash of the binary, protobuf for Go has a non-breaking space here.
+    line = line.replace("proto:\u00a0", "proto: ")
     try:
         print(json.dumps(own(json.loads(line)), sort_keys=True))
     except ValueError:

@@ -14,7 +14,7 @@ classes=Test passed=21
 
 python3 -m venv "$WORK/venv"
 # The package dates from 2017. A newer pyOpenSSL lacks the classes with which its tests make certificates.
-packages=(pytest==9.2.0 urllib3==1.26.20 dnspython==2.7.0 mock==5.2.0 nose==1.3.7 pyOpenSSL==24.2.1)
+packages=(pytest==9.2.0 urllib3==1.26.20 dnspython==2.7.0 mock==5.2.0 pynose==1.5.6 pyOpenSSL==24.2.1)
 "$WORK/venv/bin/pip" install --quiet --disable-pip-version-check --no-compile "${packages[@]}"
 cd "$WORK"
 "$WORK/venv/bin/pip" download --quiet --disable-pip-version-check --no-deps --no-binary python-etcd \
@@ -34,6 +34,10 @@ lines 'openssl_conf = a' '[a]' 'ssl_conf = b' '[b]' 'system_default = c' '[c]' '
     >"$OPENSSL_CONF"
 
 cd "python-etcd-$VERSION/src"
+# Python 3.12 has removed this alias.
+sed -i 's/assertEquals/assertEqual/' etcd/tests/integration/*.py
+# The tests run local functions in child processes, which Python no longer forks by default.
+lines 'import multiprocessing' 'multiprocessing.set_start_method("fork")' >conftest.py
 PATH=$WORK/bin:$PATH TMPDIR=$WORK "$WORK/venv/bin/python" -m pytest -q -W ignore -p no:cacheprovider -k "$classes" \
     etcd/tests/integration | tee "$WORK/pytest.txt"
 grep -q "^$passed passed" "$WORK/pytest.txt" || fail "not all of the $passed tests ran"

@@ -103,7 +103,7 @@ END
 
 start_platform() {
     ip link set lo up
-    key_pair ca /CN=ca
+    key_pair ca /CN=ca -addext keyUsage=keyCertSign
     create_image
     MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY MINIO_UPDATE=off MINIO_BROWSER=off \
         MINIO_CALLHOME_ENABLE=off "$MINIO" server --address "${AWS_ENDPOINT_URL#*//}" minio >minio.log 2>&1 &

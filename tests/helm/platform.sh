@@ -56,7 +56,7 @@ END
 
 # Like the real image, it has no program but Trilith's.
 create_image() {
-    local n file
+    local n file place
     mkdir -p image/{etc,proc,usr/local/bin}
     mount -t proc none image/proc
     echo 127.0.0.1 localhost >image/etc/hosts
@@ -67,7 +67,9 @@ create_image() {
 
     install -t image/usr/local/bin "$TRILITH"/{etcd,etcdctl,etcdutl}
     for file in $(ldd image/usr/local/bin/* | sed -n 's|^[^/]*\(/[^ ]*\) (0x.*|\1|p' | sort -u); do
-        install -D "$file" "image$file"
+        # The image has no ld.so.cache, so the loader searches only the standard directories.
+        [[ $file =~ ^(/usr)?/lib ]] && place=$file || place=/usr/lib/${file##*/}
+        install -D "$file" "image$place"
     done
 }
 

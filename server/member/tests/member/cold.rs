@@ -402,6 +402,8 @@ fn writes_take_turns_to_load_their_pages() {
     // Each may miss 512 pages, but has only missed one of a branch so far.
     let loads = member.take_loads();
     assert_eq!(loads.len(), 8);
+    member.run(kv::put(&handle, put(&key(KEYS - 1), "needs no turn"))).unwrap();
+
     loads.into_iter().for_each(PageLoad::run);
     for call in calls {
         assert_eq!(decode::<pb::DeleteRangeResponse>(member.run(call).unwrap()).deleted, 50);

@@ -9,9 +9,9 @@
 //! thread that answers clients, and it took 40 ms to return the hundreds of megabytes that a checkpoint had freed. So
 //! a separate thread returns memory once a second.
 //!
-//! mimalloc also keeps freed blocks for the thread that allocated them. Under many large requests, that inflates the
-//! resident set. So close to a small memory limit, each large block is mapped by itself, at the cost of page faults,
-//! and memory is returned more often.
+//! mimalloc also keeps blocks of up to 512 KiB in pages of 4 MiB, for each thread and size. Under many large requests,
+//! that doubled the resident set. So close to a small memory limit, each large block is mapped by itself, at the cost
+//! of page faults, and memory is returned more often.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
@@ -49,6 +49,8 @@ const LARGE_BLOCK_BYTES: usize = 64 << 10;
 /// mimalloc maps a block by itself if its alignment exceeds `MI_PAGE_MAX_OVERALLOC_ALIGN`, and unmaps it when it is
 /// freed.
 const OWN_MAPPING_ALIGN: usize = 128 << 10;
+/// `prctl` demands zeros for the arguments that an operation does not take.
+const UNUSED: c_long = 0;
 
 /// Signals that end a process by default, but not a Go program.
 const IGNORED_SIGNALS: [Signal; 9] = [
@@ -95,6 +97,9 @@ fn main() -> ExitCode {
 
     // SAFETY: it may not be called while other threads allocate, and there are none yet.
     unsafe { mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
+    // Transparent huge pages add 15 to 35 MB to the resident set. A kernel that refuses this only costs memory.
+    // SAFETY: the call takes only numbers.
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, c_long::from(true), UNUSED, UNUSED, UNUSED) };
     let purger = std::thread::Builder::new().name("memory".to_owned()).spawn(manage_memory);
     if let Err(error) = purger {
         eprintln!("failed to start a thread: {error}");
@@ -232,7 +237,7 @@ unsafe impl GlobalAlloc for Allocator {
 }
 
 /// The layout to request from mimalloc: while memory is tight, a large block gets a mapping of its own. The changed
-/// alignment does not matter later, because mimalloc uses the layout only to free small blocks.
+/// alignment does not matter later, because mimalloc frees a block by its address alone.
 fn placed(layout: Layout) -> Layout {
     if layout.size() >= LARGE_BLOCK_BYTES && IS_TIGHT.load(Ordering::Relaxed) {
         return layout.align_to(OWN_MAPPING_ALIGN).unwrap_or(layout);

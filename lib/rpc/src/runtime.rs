@@ -25,6 +25,12 @@ pub trait Runtime: Debug + Send + Sync {
         self.spawn_blocking(work);
     }
 
+    /// How long a blocking thread waits for the next long read before it returns to the pool. Zero if blocking work
+    /// runs on the caller's thread.
+    fn read_thread_idle_timeout(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// The cores that one job may keep busy with threads of its own. With 1, it starts none.
     fn cores(&self) -> usize {
         1

@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::thread::{self, ThreadId};
+use std::time::Duration;
 
 use trilith_disk::turns::Turns;
 
@@ -31,7 +33,10 @@ pub(super) struct ReadQueue {
 struct State {
     /// For each connection: the number of its reads that have or await a thread, and its further reads.
     connections: BTreeMap<u64, (usize, VecDeque<Work>)>,
+    /// The threads that have a read.
     threads: usize,
+    /// Those that wait for one, with the connection and the work. The last is taken first, so that spare ones end.
+    idle_threads: Vec<(ThreadId, mpsc::Sender<(u64, Work)>)>,
     awaiting_thread: Turns<(u64, Work)>,
     running: usize,
     /// Dropping a sender hands a slot to its read.
@@ -55,6 +60,7 @@ impl ReadQueue {
         let state = State {
             connections: BTreeMap::new(),
             threads: 0,
+            idle_threads: Vec::new(),
             awaiting_thread: Turns::new(),
             running: 0,
             awaiting_slot: Turns::new(),
@@ -89,10 +95,40 @@ impl ReadQueue {
         }
 
         state.threads += 1;
+        if let Some((_, idle)) = state.idle_threads.pop() {
+            idle.send((connection, work)).expect("an idle thread leaves the list before it ends");
+            return true;
+        }
+
         drop(state);
         let thread = Thread { queue: self, connection: Some(connection), has_slot: false };
-        (self.spawn)(runtime, Box::new(move || thread.drain(work)));
+        let idle_timeout = runtime.read_thread_idle_timeout();
+        (self.spawn)(runtime, Box::new(move || thread.drain(work, idle_timeout)));
         true
+    }
+
+    /// Ends the calling thread's read, and finds its next one.
+    fn finish_and_take_next(&self, connection: u64, idle_timeout: Duration) -> Option<(u64, Work)> {
+        // Becomes idle under the same lock, so that no read is queued in between.
+        let mut state = self.state();
+        state.finish(connection);
+        if let Some(next) = state.awaiting_thread.pop() {
+            return Some(next);
+        }
+        state.threads -= 1;
+        if idle_timeout.is_zero() {
+            return None;
+        }
+
+        let id = thread::current().id();
+        let (sender, handed) = mpsc::channel();
+        state.idle_threads.push((id, sender));
+        drop(state);
+        handed.recv_timeout(idle_timeout).ok().or_else(|| {
+            self.state().idle_threads.retain(|(idle, _)| *idle != id);
+            // A read may have come after the timeout.
+            handed.try_recv().ok()
+        })
     }
 
     /// Lets the reads whose turn it is run first. The calling read must have a slot.
@@ -130,8 +166,8 @@ struct Thread {
 }
 
 impl Thread {
-    /// Runs a read, and then those that await a thread.
-    fn drain(mut self, work: Work) {
+    /// Runs a read, and then further ones, until none has come for `idle_timeout`.
+    fn drain(mut self, work: Work, idle_timeout: Duration) {
         let mut next = self.connection.zip(Some(work));
         while let Some((connection, work)) = next {
             self.queue.acquire_slot(connection);
@@ -140,12 +176,8 @@ impl Thread {
             self.has_slot = false;
             self.queue.release_slot();
 
-            // Gives up the thread under the same lock, so that no read is queued in between.
-            let mut state = self.queue.state();
-            state.finish(connection);
-            next = state.awaiting_thread.pop();
+            next = self.queue.finish_and_take_next(connection, idle_timeout);
             self.connection = next.as_ref().map(|(connection, _)| *connection);
-            state.threads -= usize::from(next.is_none());
         }
     }
 }
@@ -165,8 +197,10 @@ impl Drop for Thread {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
+
     use super::*;
-    use crate::runtime::Inline;
+    use crate::runtime::{Inline, Task};
 
     #[test]
     fn queued_reads_run_in_order_without_their_callers() {
@@ -184,5 +218,41 @@ mod tests {
         assert!(finished.try_iter().eq(0..20));
         let state = QUEUE.state();
         assert_eq!((state.threads, state.running, state.connections.len()), (THREADS_MAX - 1, 0, 0));
+    }
+
+    #[derive(Debug)]
+    struct Lingering;
+
+    impl Runtime for Lingering {
+        fn spawn_blocking(&self, work: Work) {
+            thread::spawn(work);
+        }
+
+        fn read_thread_idle_timeout(&self) -> Duration {
+            Duration::from_secs(60)
+        }
+
+        fn spawn(&self, _: Task) {}
+
+        fn timer(&self, after: Duration) -> Task {
+            Inline.timer(after)
+        }
+    }
+
+    #[test]
+    fn a_burst_of_short_reads_uses_no_more_threads_than_the_queue_has() {
+        static QUEUE: ReadQueue = ReadQueue::of_short_reads(|runtime, work| runtime.spawn_blocking(work));
+        let (sender, finished) = mpsc::channel();
+        let mut threads = HashSet::new();
+        for connection in 0..1000 {
+            let sender = sender.clone();
+            QUEUE.push(
+                &Lingering,
+                connection,
+                Box::new(move || sender.send(thread::current().id()).unwrap()),
+            );
+            threads.insert(finished.recv().unwrap());
+        }
+        assert!(threads.len() <= QUEUE.threads_max, "{} threads", threads.len());
     }
 }

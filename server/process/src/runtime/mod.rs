@@ -22,9 +22,11 @@ pub use page_loads::disable_io_uring;
 /// The nice value of blocking threads. Next to a busy thread that serves connections, such a thread gets a quarter of
 /// a processor.
 const NICE: i32 = 5;
-/// Enough for all queues of reads, and the core's jobs. tokio starts a thread whenever none is idle yet,
-/// so a burst of short reads can reach any limit.
+/// Enough for all queues of reads, and the core's jobs.
 const BLOCKING_THREADS_MAX: usize = 256;
+/// tokio starts a thread whenever none is idle yet, so a burst of short jobs can reach any limit, and each thread has
+/// its own heap. The queues of reads therefore keep theirs during a burst.
+const READ_THREAD_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The stack of a thread with a runtime: the usual size of the main thread's, whose work it shares.
 const STACK_BYTES: usize = 8 << 20;
 
@@ -47,6 +49,10 @@ impl Runtime for Tokio {
 
     fn spawn_recovery(&self, work: Box<dyn FnOnce() + Send>) {
         drop(worker::spawn(work));
+    }
+
+    fn read_thread_idle_timeout(&self) -> Duration {
+        READ_THREAD_IDLE_TIMEOUT
     }
 
     fn cores(&self) -> usize {

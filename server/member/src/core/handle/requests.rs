@@ -185,8 +185,6 @@ impl Handle {
                 let turn =
                     timeout(shared.runtime, limit, shared.large_writes.reserve(proposal.data.len())).await;
                 proposal.turn = Some(turn.ok_or(status::TOO_MANY_REQUESTS)?);
-                // A write that times out in the log has an unknown outcome, so it gets the whole time there.
-                proposal.started = handle.now();
                 is_cold = handle.is_cold(&command);
             }
 
@@ -202,10 +200,11 @@ impl Handle {
             // Other writes may have filled the disk since the first check.
             if handle.awaits_space() && needs_space(&command) {
                 handle.wait_for_space().await?;
-                proposal.started = handle.now();
             }
             handle.check_space(&command)?;
 
+            // A write that times out in the log has an unknown outcome, so it gets the whole time there.
+            proposal.started = handle.now();
             activity::enter_phase(Phase::Quorum);
             relay::propose(shared, proposal)?;
             response.await.unwrap_or(Err(status::STOPPED))

@@ -174,6 +174,9 @@ impl Hub {
     /// Like [`Hub::restore`], after changes that were too many to be published. `keys` goes from the smallest to the
     /// largest of their keys, if that is known. Watchers of other keys then need not search them.
     pub fn skip(&self, revision: i64, keys: Option<&RangeInclusive<Bytes>>) {
+        if let Some(keys) = keys {
+            self.quiet.record_bounds(revision, keys);
+        }
         self.pins.advance();
         self.distribute();
         let wakers = self.lock().skip(revision, keys);

@@ -1,11 +1,14 @@
 //! Remembers the revisions in which rounds have found no change for a selector.
 //!
 //! After a restart, thousands of streams may resume one quiet prefix. The index does not help if that has many keys.
-//! With this cache, each round continues where the rounds of all those streams have come to.
+//! With this cache, each round continues where the rounds of all those streams have come to. It also has the bounds of
+//! the latest large revisions, which each of those streams would otherwise search.
 
-use std::collections::HashMap;
-use std::ops::Range;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::{Range, RangeInclusive};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
 
 use crate::delivery::Selector;
 
@@ -13,21 +16,46 @@ use crate::delivery::Selector;
 const SELECTORS_MAX: usize = 512;
 const KEY_BYTES_MAX: usize = 512;
 const RANGES_PER_SELECTOR_MAX: usize = 8;
+const LARGE_REVISIONS_MAX: usize = 64;
 
-/// For each selector, ranges of revisions that neither overlap nor touch. History never changes, so they stay true.
+/// History never changes, so all of this stays true.
 #[derive(Debug, Default)]
-pub(super) struct QuietRevisions(Mutex<HashMap<Selector, Vec<Range<i64>>>>);
+pub(super) struct QuietRevisions(Mutex<Known>);
+
+#[derive(Debug, Default)]
+struct Known {
+    /// For each selector, ranges of revisions that neither overlap nor touch.
+    ranges: HashMap<Selector, Vec<Range<i64>>>,
+    /// For each large revision, its smallest and largest key.
+    bounds: BTreeMap<i64, RangeInclusive<Bytes>>,
+}
 
 impl QuietRevisions {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Selector, Vec<Range<i64>>>> {
+    fn lock(&self) -> MutexGuard<'_, Known> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The first revision from `next` on that may have a change for the selector.
     pub(super) fn skip(&self, selector: &Selector, next: i64) -> i64 {
         let known = self.lock();
-        let mut ranges = known.get(selector).into_iter().flatten();
-        ranges.find(|range| range.contains(&next)).map_or(next, |range| range.end)
+        let mut ranges = known.ranges.get(selector).into_iter().flatten();
+        let mut next = ranges.find(|range| range.contains(&next)).map_or(next, |range| range.end);
+        while known.bounds.get(&next).is_some_and(|keys| !selector.interval.overlaps(keys)) {
+            next += 1;
+        }
+        next
+    }
+
+    /// Records that a large revision changes only keys within these bounds.
+    pub(super) fn record_bounds(&self, revision: i64, keys: &RangeInclusive<Bytes>) {
+        if keys.start().len().max(keys.end().len()) > KEY_BYTES_MAX {
+            return;
+        }
+        let bounds = &mut self.lock().bounds;
+        bounds.insert(revision, keys.clone());
+        if bounds.len() > LARGE_REVISIONS_MAX {
+            bounds.pop_first();
+        }
     }
 
     pub(super) fn record(&self, selector: &Selector, mut quiet: Range<i64>) {
@@ -37,7 +65,7 @@ impl QuietRevisions {
             return;
         }
 
-        let mut known = self.lock();
+        let known = &mut self.lock().ranges;
         if known.len() == SELECTORS_MAX && !known.contains_key(selector) {
             known.clear();
         }

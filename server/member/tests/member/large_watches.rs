@@ -135,6 +135,27 @@ fn a_long_delete_makes_only_the_watchers_of_its_keys_lag() {
 }
 
 #[test]
+fn a_watcher_that_resumes_before_a_long_delete_of_other_keys_does_not_search_it() {
+    let mut node = filled(1 << 20);
+    for first in (0..KEYS).step_by(125) {
+        node.txn(txn((first..first + 125).map(|n| op_put(&key(KEYS + n), "")).collect(), vec![])).unwrap();
+    }
+    // So many that the index does not rule the delete out at once.
+    node.txn(txn((0..100).map(|n| op_put(&format!("m{n}"), "")).collect(), vec![])).unwrap();
+    node.delete(delete("k", "l")).unwrap();
+    let request = from_last_revision(&node);
+    node.put("m0", "later");
+
+    let mut other = watch(&node, "m", "n", request.clone());
+    assert!(matches!(poll(&mut node, &mut other)[..], [Delivery { payload: Payload::Changes { .. }, .. }]));
+    let mut concerned = watch(&node, "k01", "k02", request);
+    assert!(matches!(
+        poll(&mut node, &mut concerned)[..],
+        [Delivery { payload: Payload::Stored { .. }, .. }]
+    ));
+}
+
+#[test]
 fn an_eviction_takes_compacted_history_from_transfers_and_queues_but_spares_current_history() {
     let mut node = filled(1 << 20);
     let slow_readers = node.handle.pools().budget().slow_readers().clone();

@@ -8,6 +8,7 @@ mod audit;
 mod burst;
 mod fan_out;
 mod groups;
+mod large_reads;
 mod multiplexed;
 mod observers;
 mod old_roots;
@@ -91,6 +92,7 @@ enum Load {
     MultiplexedCalls,
     GatewayCampaigns,
     TxnBurst,
+    LargeReads,
 }
 
 impl Load {
@@ -143,6 +145,7 @@ impl Load {
             Load::MultiplexedRenewals => "bursts of renewals on streams in JSON",
             Load::MultiplexedCalls => "a long series of calls in JSON",
             Load::GatewayCampaigns => "campaigns with large values through the gateway",
+            Load::LargeReads => "a long series of large gets, and many streams of ranges",
             Load::TxnBurst => "bursts of transactions with many gets",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
@@ -185,6 +188,7 @@ impl Load {
                 Load::MultiplexedRenewals => multiplexed::renew_in_bursts(target).await,
                 Load::MultiplexedCalls => multiplexed::call_beside_watches(target).await,
                 Load::GatewayCampaigns => relayed::campaign_through_gateway(target, args.memory_mib).await,
+                Load::LargeReads => large_reads::repeat(target, args.memory_mib).await,
                 Load::TxnBurst => burst::read_in_transactions(target, args.memory_mib).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
@@ -241,6 +245,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::MultiplexedCalls,
         Load::GatewayCampaigns,
         Load::TxnBurst,
+        Load::LargeReads,
     ]);
 
     let mut failures = 0;

@@ -41,6 +41,8 @@ pub(crate) struct CallState {
     pub(crate) has_calls: AtomicBool,
     /// A call waits for the rest of its request.
     pub(crate) awaits_input: AtomicBool,
+    /// The socket is not read until the connection has its turn, so its client cannot make progress.
+    pub(crate) awaits_turn: AtomicBool,
     /// The socket had no input when it was last read in a turn.
     is_drained: AtomicBool,
     /// The client has opened a stream of lease renewals.
@@ -136,9 +138,9 @@ impl InputTurns {
     pub(crate) fn poll_read(&mut self, queued_bytes: impl Fn() -> usize, cx: &mut Context<'_>) -> Poll<()> {
         self.end_finished_turn(&queued_bytes);
         if self.turn.is_none() && lasting::is_scarce(&self.lasting) {
-            let turns = self.budget.input_turns();
             // While a turn is free, it can be taken after the first read. That saves a system call.
-            let next_bytes = if turns.used() < turns.limit() { 0 } else { queued_bytes() };
+            let is_turn_free = self.budget.input_turns().try_reserve(1).is_some();
+            let next_bytes = if is_turn_free { 0 } else { queued_bytes() };
             if self.unanswered_bytes + next_bytes > FREE_INPUT_BYTES {
                 self.turn = Some(Turn::new(Arc::clone(&self.budget), Arc::clone(&self.calls)));
             }
@@ -146,7 +148,9 @@ impl InputTurns {
 
         let Some(turn) = &mut self.turn else { return Poll::Ready(()) };
         self.calls.is_drained.store(queued_bytes() == 0, Relaxed);
-        turn.poll_start(cx)
+        let started = turn.poll_start(cx);
+        self.calls.awaits_turn.store(started.is_pending(), Relaxed);
+        started
     }
 
     pub(crate) fn record_read(&mut self, bytes: usize) {
@@ -222,6 +226,25 @@ mod tests {
         let answered = Instant::now();
         read(&mut large, 15_000).await;
         assert_eq!(answered.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_turn_that_is_being_passed_on_lets_no_newcomer_read() {
+        let (pools, _charges) = crowded_pools();
+        let turns = pools.budget().input_turns();
+        let ending = turns.charge(1);
+        let mut next = std::pin::pin!(turns.reserve(1));
+        assert!(next.as_mut().now_or_never().is_none());
+        drop(ending);
+
+        let calls = Arc::new(CallState::default());
+        let mut newcomer = InputTurns::new(&pools, Arc::clone(&calls));
+        assert!(poll_fn(|cx| newcomer.poll_read(|| 15_000, cx)).now_or_never().is_none());
+        assert!(calls.awaits_turn.load(Relaxed));
+
+        drop(next.await);
+        read(&mut newcomer, 15_000).await;
+        assert!(!calls.awaits_turn.load(Relaxed));
     }
 
     #[tokio::test(start_paused = true)]

@@ -169,6 +169,16 @@ impl Account {
         request_bytes > FREE_INPUT_BYTES && (lasting::is_critical(self.lasting.pool()) || is_late())
     }
 
+    /// Whether the server itself keeps the client's input waiting. That time never counts as a stall of the client.
+    pub(super) fn is_unread(&self) -> bool {
+        matches!(self.intake.get(), Intake::Paused(_)) || self.awaits_turn()
+    }
+
+    /// Whether the socket is not read until the connection has its turn.
+    pub(super) fn awaits_turn(&self) -> bool {
+        self.tables.call_state.awaits_turn.load(Ordering::Relaxed)
+    }
+
     fn mostly_uploads(&self) -> bool {
         Rc::strong_count(&self.upload_calls) > Rc::strong_count(&self.small_calls)
     }

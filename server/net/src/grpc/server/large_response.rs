@@ -187,10 +187,12 @@ impl LargeResponse {
         let unwritten_bytes = self.backlog.bytes();
         let written_bytes = self.total_bytes.get() - unwritten_bytes;
         let position_bytes = self.position.bytes();
+        // Its window updates wait with the other input of the connection.
+        let awaits_client = unwritten_bytes > 0 && !self.account.awaits_turn();
         Progress {
             // A response that holds as much as several lists must move as fast as they do together.
             moved_bytes: written_bytes / (1 + position_bytes / LONG_READ_BYTES),
-            held_bytes: if unwritten_bytes == 0 { 0 } else { unwritten_bytes + position_bytes },
+            held_bytes: if awaits_client { unwritten_bytes + position_bytes } else { 0 },
         }
     }
 

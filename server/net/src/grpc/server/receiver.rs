@@ -23,7 +23,7 @@ use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{self, Code, Status};
 
-use super::account::{Account, Admission, Input, Intake};
+use super::account::{Account, Admission, Input};
 use super::gzip;
 use super::uploads::NARROW_WINDOW_BYTES;
 use crate::grpc::frame::Frames;
@@ -210,7 +210,7 @@ impl Upload {
                 let Progress { moved_bytes, held_bytes } = latest.get();
                 Progress {
                     moved_bytes: owner.input_bytes.get().min(moved_bytes.saturating_add(ROUND_BYTES_MAX)),
-                    held_bytes: if matches!(owner.intake.get(), Intake::Paused(_)) { 0 } else { held_bytes },
+                    held_bytes: if owner.is_unread() { 0 } else { held_bytes },
                 }
             };
             eviction(&owner.uploads.incomplete, progress).await;

@@ -125,6 +125,7 @@ pub struct Pool {
     refusal_turns: OnceLock<Arc<Pool>>,
     further_calls: OnceLock<Arc<Pool>>,
     small_responses: OnceLock<Arc<Pool>>,
+    unsent_responses: OnceLock<Arc<Pool>>,
     overdraft: OnceLock<Arc<Pool>>,
     claims: OnceLock<Arc<Pool>>,
     pub(crate) ledger: Ledger,
@@ -158,6 +159,7 @@ impl Pool {
             refusal_turns: OnceLock::new(),
             further_calls: OnceLock::new(),
             small_responses: OnceLock::new(),
+            unsent_responses: OnceLock::new(),
             overdraft: OnceLock::new(),
             claims: OnceLock::new(),
             ledger: Ledger::default(),
@@ -262,6 +264,11 @@ impl Pool {
     /// Counts the bytes of unsent responses that were built without waiting for memory. It is as large as this pool.
     pub fn small_responses(&self) -> &Arc<Pool> {
         self.turns(&self.small_responses, 1)
+    }
+
+    /// Counts the part of this pool that responses of any size hold until they are written.
+    pub fn unsent_responses(&self) -> &Arc<Pool> {
+        self.turns(&self.unsent_responses, 1)
     }
 
     /// The bytes that waiters may take beyond this pool, if the waiters themselves may have filled it.

@@ -15,7 +15,7 @@ use h2::server::SendResponse;
 use h2::{Reason, SendStream};
 use tokio::time::timeout;
 use trilith_rpc::lasting::is_scarce;
-use trilith_rpc::pool::Reservation;
+use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::status::{Code, Status};
 
 use super::account::Account;
@@ -54,6 +54,12 @@ pub(super) enum Waiter {
     LargeTransaction,
     /// The call has had an effect, so it cannot be refused.
     Write,
+}
+
+/// Whether the budget is short because of responses. Those return their memory without an overdraft, which would only
+/// add to them: their clients read them, or are evicted once they hold a quarter of the budget.
+fn is_filled_by_responses(budget: &Pool) -> bool {
+    budget.is_short() && budget.unsent_responses().used() > budget.limit() / 8 * 3
 }
 
 /// One response on its way to the client.
@@ -122,11 +128,16 @@ impl LargeResponse {
         // A turn in the budget's queue waits for only a part of so much, so several could exceed the budget at once.
         let budget = responses.budget();
         let fits = bytes <= budget.turn_bytes_max() || budget.used() + bytes <= budget.limit();
+        let overdraw = async {
+            let overdraft = budget.overdraft().reserve(bytes).await;
+            overload::until(|| !is_filled_by_responses(budget)).await;
+            overdraft
+        };
         let reserve = async {
             tokio::select! {
                 biased;
                 memory = responses.reserve(bytes), if fits || !may_overdraw => memory,
-                overdraft = budget.overdraft().reserve(bytes), if may_overdraw => {
+                overdraft = overdraw, if may_overdraw => {
                     self.overdraft.replace(Some(overdraft));
                     responses.charge(bytes)
                 }
@@ -168,9 +179,11 @@ impl LargeResponse {
                 |piece| if piece.len() == part.len() { part.clone() } else { Bytes::copy_from_slice(piece) },
             )
         });
+        let unsent = self.account.responses.budget().unsent_responses();
         for rope in Rope::join(pieces) {
             let bytes = rope.remaining();
-            stream.send_data(rope.guarded(self.backlog.add(bytes, memory.split(bytes))), false)?;
+            let unwritten = self.backlog.add(bytes, memory.split(bytes));
+            stream.send_data(rope.guarded((unwritten, unsent.charge(bytes))), false)?;
         }
         Ok(())
     }
@@ -229,6 +242,18 @@ mod tests {
         let begin =
             |_| LargeResponse::begin(Account::new(&pools, None), 50 << 20, Waiter::Write).now_or_never();
         assert_eq!(Vec::from_iter((0..3).filter_map(begin)).len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_overdraws_a_budget_that_unsent_responses_fill() {
+        let pools = Pools::new(256 << 20);
+        let _full = pools.budget().charge(pools.budget().limit());
+        let unsent = pools.budget().unsent_responses().charge(pools.budget().limit() / 2);
+        let mut write = pin!(LargeResponse::begin(Account::new(&pools, None), 1 << 20, Waiter::Write));
+        assert!(timeout(Duration::from_secs(60), write.as_mut()).await.is_err());
+
+        drop(unsent);
+        assert!(write.await.is_ok());
     }
 
     #[tokio::test]

@@ -218,7 +218,8 @@ async fn send_tracked(
     }
 
     let (backlog, held_bytes) = (Arc::<Backlog>::default(), memory.bytes());
-    let rope = Rope::from(response.0).guarded(backlog.add(held_bytes, memory));
+    let unsent = account.responses.budget().unsent_responses().charge(held_bytes);
+    let rope = Rope::from(response.0).guarded((backlog.add(held_bytes, memory), unsent));
     let _ = stream.send_data(rope, false).and_then(|()| stream.send_trailers(wire::ok_trailers()));
     let progress = || Progress { moved_bytes: account.sent_bytes.get(), held_bytes };
     tokio::select! {

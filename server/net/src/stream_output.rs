@@ -39,23 +39,27 @@ impl StreamOutput {
     }
 
     /// Completes when the connection must close, so that others get the memory. Clients resume their streams then.
-    pub(crate) async fn eviction(&self, budget: &Pool) {
+    /// A client does not count as stalled while its window updates wait for the connection's turn.
+    pub(crate) async fn eviction(&self, budget: &Pool, awaits_turn: impl Fn() -> bool) {
         loop {
             overload::shortage(budget).await;
-            if Box::pin(self.must_end(budget)).await {
+            if Box::pin(self.must_end(budget, &awaits_turn)).await {
                 return;
             }
         }
     }
 
     /// Observes the client for as long as it holds a part of a short budget.
-    async fn must_end(&self, budget: &Pool) -> bool {
+    async fn must_end(&self, budget: &Pool, awaits_turn: impl Fn() -> bool) -> bool {
         let mut stall: Option<Stall<'_>> = None;
         while budget.is_short() && self.unwritten_bytes() > 0 {
             let unwritten_before = self.unwritten_bytes();
             let written_before = self.written_bytes.load(Ordering::Relaxed);
             for _ in 0..STALL_CHECKS {
                 sleep(CHECK_INTERVAL).await;
+                if awaits_turn() {
+                    return false;
+                }
                 if stall.as_ref().is_some_and(|stall| stall.must_end(self.unwritten_bytes())) {
                     return true;
                 }

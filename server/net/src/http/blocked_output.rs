@@ -61,7 +61,7 @@ impl BlockedOutput {
         let output =
             BlockedOutput { memory, unread: Arc::clone(&unread), is_blocked: false, is_last_part: false };
         let stalled = async move {
-            unread.eviction(pools.budget()).await;
+            unread.eviction(pools.budget(), || false).await;
             log_eviction(remote, "events");
         };
         (output, stalled)

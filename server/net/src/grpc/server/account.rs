@@ -174,7 +174,7 @@ impl Account {
         matches!(self.intake.get(), Intake::Paused(_)) || self.awaits_turn()
     }
 
-    /// Whether the socket is not read until the connection has its turn.
+    /// Whether the socket is not read until the connection has its turn. Its window updates then wait too.
     pub(super) fn awaits_turn(&self) -> bool {
         self.tables.call_state.awaits_turn.load(Ordering::Relaxed)
     }

@@ -232,11 +232,12 @@ async fn serve_calls<R: Routes>(
 /// Completes when the connection must close, because others need the memory of its unread output.
 async fn unread_output_eviction(shared: &Connection) {
     let account = &shared.account;
+    let budget = account.responses.budget();
     let unread = tokio::select! {
         biased;
         () = account.evicted.notified() => "responses",
         // The clients of the JSON gateway pay on their own connections.
-        () = account.stream_output.eviction(account.responses.budget()), if !account.is_local.get() => "events",
+        () = account.stream_output.eviction(budget, || account.awaits_turn()), if !account.is_local.get() => "events",
     };
     crate::stream_output::log_eviction(shared.remote, unread);
 }

@@ -200,7 +200,6 @@ impl LargeResponse {
         let unwritten_bytes = self.backlog.bytes();
         let written_bytes = self.total_bytes.get() - unwritten_bytes;
         let position_bytes = self.position.bytes();
-        // Its window updates wait with the other input of the connection.
         let awaits_client = unwritten_bytes > 0 && !self.account.awaits_turn();
         Progress {
             // A response that holds as much as several lists must move as fast as they do together.

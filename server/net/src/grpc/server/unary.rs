@@ -221,7 +221,10 @@ async fn send_tracked(
     let unsent = account.responses.budget().unsent_responses().charge(held_bytes);
     let rope = Rope::from(response.0).guarded((backlog.add(held_bytes, memory), unsent));
     let _ = stream.send_data(rope, false).and_then(|()| stream.send_trailers(wire::ok_trailers()));
-    let progress = || Progress { moved_bytes: account.sent_bytes.get(), held_bytes };
+    let progress = || Progress {
+        moved_bytes: account.sent_bytes.get(),
+        held_bytes: if account.awaits_turn() { 0 } else { held_bytes },
+    };
     tokio::select! {
         biased;
         () = backlog.until(|held| held == 0) => account.sent_bytes.update(|sent| sent.wrapping_add(held_bytes)),

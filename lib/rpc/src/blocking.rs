@@ -32,6 +32,7 @@ pub use trilith_disk::slice::{spend, without_pause};
 
 static READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static STEPS: ReadQueue = ReadQueue::of_short_reads(|runtime, work| runtime.spawn_blocking(work));
+static COMPUTATIONS: ReadQueue = ReadQueue::of_short_reads(|runtime, work| runtime.spawn_blocking(work));
 static SCANS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static INSPECTIONS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static REPAIR_READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_recovery(work));
@@ -47,12 +48,21 @@ pub fn start<T: Send + 'static>(
     outcome
 }
 
-/// Runs long work on a thread that may block.
+/// Runs long work on a thread that may block. Each call can start a thread, so the caller must limit their number.
 pub async fn run<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     start(runtime, work).await.map_err(Status::internal)?
+}
+
+/// Runs a short computation that thousands of clients can ask for at once. A few threads do them, and connections
+/// take turns.
+pub async fn compute<T: Send + 'static>(
+    runtime: &dyn Runtime,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    read_in(&COMPUTATIONS, runtime, work).await
 }
 
 /// Runs a long read on a thread that may block. It may pause whenever it reads the store, so it must hold no lock

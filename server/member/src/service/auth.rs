@@ -114,7 +114,7 @@ async fn add_signed_token(
 ) -> Result<Response, Status> {
     let Provider::Jwt(jwt) = &handle.logins().provider else { return Ok(response) };
     let jwt = Arc::clone(jwt);
-    let token = blocking::run(handle.runtime(), move || jwt.sign(&user, revision)).await?;
+    let token = blocking::compute(handle.runtime(), move || jwt.sign(&user, revision)).await?;
     let response = pb::AuthenticateResponse::decode(response.message()).map_err(Status::internal)?;
     Ok(Response::of(&pb::AuthenticateResponse { token, ..response }))
 }

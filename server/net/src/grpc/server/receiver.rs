@@ -434,7 +434,7 @@ impl RequestReceiver {
                 let message = message.clone();
                 // The job owns the memory, because it outlasts a canceled call.
                 let job = move || Ok((gzip::inflate(&message, bytes)?, memory));
-                match blocking::run(&Tokio, job).await? {
+                match account.in_turn(blocking::compute(&Tokio, job)).await? {
                     (Some(plain), mut memory) => {
                         memory.resize(COPIES * plain.len());
                         return Ok((plain, memory));

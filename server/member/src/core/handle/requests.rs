@@ -163,8 +163,10 @@ impl Handle {
 
         scope::note_write();
         activity::note_proposal(id, &data);
-        let is_large = data.len() > SMALL_WRITE_BYTES_MAX;
-        let turn = is_large.then(|| self.shared.large_writes.try_reserve(data.len())).flatten();
+        // A short put can make the writer copy a large value, and no client is charged for that copy at first.
+        let bytes = data.len() + self.copied_bytes(command);
+        let is_large = bytes > SMALL_WRITE_BYTES_MAX;
+        let turn = is_large.then(|| self.shared.large_writes.try_reserve(bytes)).flatten();
         let must_wait = is_large && turn.is_none();
 
         let (responder, response) = oneshot::channel();
@@ -182,8 +184,7 @@ impl Handle {
             let limit = handle.request_timeout();
             if must_wait {
                 activity::enter_phase(Phase::Queue);
-                let turn =
-                    timeout(shared.runtime, limit, shared.large_writes.reserve(proposal.data.len())).await;
+                let turn = timeout(shared.runtime, limit, shared.large_writes.reserve(bytes)).await;
                 proposal.turn = Some(turn.ok_or(status::TOO_MANY_REQUESTS)?);
                 is_cold = handle.is_cold(&command);
             }
@@ -225,6 +226,16 @@ impl Handle {
         let mut awaits_space = self.shared.awaits_space.subscribe();
         let decided = async { drop(awaits_space.wait_for(|awaits| !awaits).await) };
         timeout(self.shared.runtime, self.request_timeout(), decided).await.ok_or(status::NO_SPACE)
+    }
+
+    /// The size of the stored pair that a put returns or keeps.
+    fn copied_bytes(&self, command: &Command) -> usize {
+        match command {
+            Command::Put(put) if put.prev_kv || put.ignore_value => {
+                prefetch::pair_bytes(self.root().view(), &put.key)
+            }
+            _ => 0,
+        }
     }
 
     /// Whether a command needs pages that are not cached.

@@ -51,9 +51,10 @@ pub(super) fn failure_of(waiter: Waiter, status: Status) -> Status {
     if waiter == Waiter::Write && status == slow_readers::EVICTED { RESPONSE_DROPPED } else { status }
 }
 
-/// Whether the budget is exceeded by half, or the process is nearly out of memory.
+/// Whether the budget is exceeded by a quarter, which is about the room that the process leaves for that, or whether
+/// the process is nearly out of memory.
 fn is_overdrawn(budget: &Pool) -> bool {
-    budget.used() / 3 > budget.limit() / 2 || lasting::is_critical(budget)
+    budget.used() / 5 > budget.limit() / 4 || lasting::is_critical(budget)
 }
 
 /// The state of a unary call's handler.

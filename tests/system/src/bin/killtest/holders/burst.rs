@@ -27,6 +27,9 @@ const TXN_VALUE_BYTES: usize = 1000;
 const NESTING_CLIENTS: usize = 8;
 /// On each of three levels.
 const NESTED_OPERATIONS: usize = 35;
+/// So many connections make the member's lasting memory scarce, and let responses overdraw the budget.
+const UNREADING_CLIENTS_PER_MIB: u64 = 7;
+const UNREAD_VALUE_BYTES: usize = 900_000;
 
 /// Single calls must all succeed. Bursts of several may be refused, or cost their client its connection.
 pub(super) async fn put_at_once(target: &Target, memory_mib: u64, uses_tls: bool) -> Result<()> {
@@ -62,6 +65,33 @@ pub(super) async fn put_at_once(target: &Target, memory_mib: u64, uses_tls: bool
     }
     bursts.join_all().await;
     serve(bystander).await
+}
+
+/// Each client gets a large value, or replaces it and asks for the previous one, and does not read the response.
+pub(super) async fn leave_values_unread(target: &Target, memory_mib: u64) -> Result<()> {
+    let mut bystander = target.dialer.connect(false).await?;
+    let value = Rng::new(1).bytes(UNREAD_VALUE_BYTES).into();
+    put(&mut bystander, PutRequest { key: "unread".into(), value, ..Default::default() }).await?;
+
+    let get = frame(&RangeRequest { key: "unread".into(), ..Default::default() });
+    let swap = PutRequest { key: "unread".into(), ignore_value: true, prev_kv: true, ..Default::default() };
+    for (path, request) in [(path::RANGE, get), (path::PUT, frame(&swap))] {
+        let mut clients = Vec::new();
+        for _ in 0..memory_mib * UNREADING_CLIENTS_PER_MIB {
+            clients.push(target.connect_with_small_window().await?);
+        }
+
+        let calls = clients.iter_mut().map(async |client| {
+            let mut call = client.stream(path).await?;
+            call.send_bytes(request.clone(), true)?;
+            call.early_status().await?;
+            Result::Ok(call)
+        });
+        drop(join_all(calls).await);
+        drop(clients);
+        serve(bystander.clone()).await?;
+    }
+    Ok(())
 }
 
 /// One client asks for the keys of a lease thousands of times at once. It may be refused.

@@ -93,6 +93,7 @@ enum Load {
     GatewayCampaigns,
     TxnBurst,
     LargeReads,
+    UnreadValues,
 }
 
 impl Load {
@@ -146,6 +147,7 @@ impl Load {
             Load::MultiplexedCalls => "a long series of calls in JSON",
             Load::GatewayCampaigns => "campaigns with large values through the gateway",
             Load::LargeReads => "a long series of large gets, and many streams of ranges",
+            Load::UnreadValues => "thousands of unread responses with a large value",
             Load::TxnBurst => "bursts of transactions with many gets",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
@@ -189,6 +191,7 @@ impl Load {
                 Load::MultiplexedCalls => multiplexed::call_beside_watches(target).await,
                 Load::GatewayCampaigns => relayed::campaign_through_gateway(target, args.memory_mib).await,
                 Load::LargeReads => large_reads::repeat(target, args.memory_mib).await,
+                Load::UnreadValues => burst::leave_values_unread(target, args.memory_mib).await,
                 Load::TxnBurst => burst::read_in_transactions(target, args.memory_mib).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
@@ -246,6 +249,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::GatewayCampaigns,
         Load::TxnBurst,
         Load::LargeReads,
+        Load::UnreadValues,
     ]);
 
     let mut failures = 0;

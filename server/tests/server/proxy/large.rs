@@ -6,7 +6,7 @@ use trilith_proto::etcdserverpb::{self as pb, WatchCreateRequest};
 use trilith_proto::mvccpb::KeyValue;
 
 use super::watch_support::{PROGRESS, connect, create, expect, next, prefix, proxy_for, watch};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, until};
 use crate::support::{Stream, block_on};
 
 const VALUES: u8 = 20;
@@ -100,8 +100,9 @@ fn a_proxy_relays_a_large_revision_with_the_options_of_each_watcher() {
 
         let deleted = delete_all(member).await;
         assert_eq!(expect_deletions(&mut reader, 7, "a").await, usize::from(VALUES));
-        let growth = proxy.anonymous_bytes().saturating_sub(before);
-        assert!(growth < GROWTH_BYTES_MAX, "{growth} bytes");
+        // What the reader has taken is free, but the allocator returns it only once a second.
+        until(async || (proxy.anonymous_bytes().saturating_sub(before) < GROWTH_BYTES_MAX).then_some(()))
+            .await;
 
         let later = client.put("a", "").await;
         assert_eq!(expect_deletions(&mut stalled[0], 0, "a").await, 1);

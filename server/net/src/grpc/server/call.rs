@@ -540,7 +540,7 @@ impl Call {
                         started = Some((request, stopwatch));
                         handler(message).await
                     });
-                    let body = execution.run(&account, class == Class::Urgent, handler).await?.into();
+                    let body = execution.run(&account, class, handler).await?.into();
                     if let Body::Whole(whole) = &body {
                         execution.check(&account, whole)?;
                     }

@@ -6,6 +6,9 @@ pub(super) enum Class {
     Urgent,
     /// An ordinary call whose request may grow a lot when it is decoded.
     Transaction,
+    /// Its response is nearly always tiny, so it does not wait for the responses of other connections. Those may be
+    /// waiting for window updates, and so for the turn that the put holds.
+    Put,
     Ordinary,
 }
 
@@ -14,6 +17,7 @@ impl Class {
         if let Some(method) = path.strip_prefix("/etcdserverpb.KV/") {
             return match method {
                 "Txn" => Class::Transaction,
+                "Put" => Class::Put,
                 "Compact" => Class::Urgent,
                 _ => Class::Ordinary,
             };

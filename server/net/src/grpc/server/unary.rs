@@ -57,6 +57,15 @@ fn is_overdrawn(budget: &Pool) -> bool {
     budget.used() / 5 > budget.limit() / 4 || lasting::is_critical(budget)
 }
 
+/// Whether a call may go on to build its response now.
+fn may_respond(account: &Account, class: Class) -> bool {
+    match class {
+        Class::Urgent => true,
+        Class::Put => !account.responses.is_over(),
+        Class::Transaction | Class::Ordinary => account.has_room_for_response(),
+    }
+}
+
 /// The state of a unary call's handler.
 #[derive(Debug)]
 pub(super) struct Execution {
@@ -110,7 +119,7 @@ impl Execution {
     pub(super) async fn run<T>(
         &mut self,
         account: &Rc<Account>,
-        is_urgent: bool,
+        class: Class,
         mut handler: Pin<&mut impl Future<Output = Result<T, Status>>>,
     ) -> Result<T, Status> {
         let (mut is_new, mut permit) = (true, None);
@@ -118,7 +127,7 @@ impl Execution {
             // Yields `None` if the handler must wait: for the memory of a long read, or for the client to read.
             let finished = poll_fn(|cx| {
                 let may_pause = is_new || (self.scope.may_pause && self.memory.is_none());
-                if may_pause && !is_urgent && !account.has_room_for_response() {
+                if may_pause && !may_respond(account, class) {
                     return Poll::Ready(None);
                 }
 
@@ -260,6 +269,18 @@ mod tests {
 
         let _others = account.calls.budget().charge(2 * account.calls.budget().limit());
         assert_eq!([2, 100, 200].map(charged_bytes), [Ok(0), Ok(FREE_BYTES), Err(status::TOO_MANY_REQUESTS)]);
+    }
+
+    #[test]
+    fn a_put_waits_only_for_the_responses_of_its_own_connection() {
+        let pools = Pools::new(256 << 20);
+        let account = Account::new(&pools, None);
+        let verdicts = || [Class::Put, Class::Ordinary].map(|class| may_respond(&account, class));
+
+        let _others = pools.budget().small_responses().charge(pools.budget().limit() + 1);
+        assert_eq!(verdicts(), [true, false]);
+        let _own = account.responses.charge(pools.budget().limit());
+        assert_eq!(verdicts(), [false, false]);
     }
 
     #[test]

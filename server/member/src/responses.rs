@@ -2,22 +2,35 @@
 //!
 //! A client must not see a response before its effect is published. So the core queues responses while it applies
 //! entries, and sends them afterwards. Those for an I/O thread go to its [`Mailbox`] as one batch.
+//!
+//! No client is charged for a response until its handler has taken it. So once the handlers fall behind, the writer
+//! builds only small responses, and leaves the others to them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use tokio::sync::oneshot;
 use trilith_engine::Root;
+use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 use trilith_state::apply::Outcome;
 use trilith_state::apply::deferred::Deferred;
 use trilith_state::apply::range::Budget;
 
+/// The charge for a call covers a response of this size.
+const SMALL_RESPONSE_BYTES_MAX: usize = 4 << 10;
+/// The larger responses that may be on their way to their handlers: those of a few steps.
+const UNTAKEN_BYTES_MAX: usize = 4 << 20;
+
 /// A response as the core passes it to a request handler.
 #[derive(Debug)]
 pub(crate) enum CoreResponse {
-    Encoded(Response),
+    Encoded {
+        response: Response,
+        /// Counts the response until its handler has taken it, unless it is small.
+        _untaken: Option<Reservation>,
+    },
     /// The handler builds it from this root.
     Deferred(Box<Deferred>, Root),
 }
@@ -102,15 +115,35 @@ impl Mailbox {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ResponseQueue {
     queue: Batch,
     /// The buffers in which responses are sorted by mailbox. They are empty between calls.
     sorted: Vec<(Arc<Mailbox>, Batch)>,
     bytes_in_step: usize,
+    untaken: Arc<Pool>,
+}
+
+impl Default for ResponseQueue {
+    fn default() -> ResponseQueue {
+        ResponseQueue {
+            queue: Batch::new(),
+            sorted: Vec::new(),
+            bytes_in_step: 0,
+            untaken: Pool::new(UNTAKEN_BYTES_MAX),
+        }
+    }
 }
 
 impl ResponseQueue {
+    /// The largest response to a delete or a transaction that the writer may build now.
+    pub(crate) fn budget(&self) -> Budget {
+        match self.untaken.used() < UNTAKEN_BYTES_MAX {
+            true => Budget::UNCHUNKED,
+            false => Budget::of(SMALL_RESPONSE_BYTES_MAX),
+        }
+    }
+
     pub(crate) fn begin_step(&mut self) {
         self.bytes_in_step = 0;
     }
@@ -121,8 +154,10 @@ impl ResponseQueue {
     }
 
     pub(crate) fn push(&mut self, responder: Responder, outcome: Outcome) {
-        self.bytes_in_step += outcome.as_ref().map_or(0, |response| response.0.len());
-        self.queue.push((responder, outcome.map(CoreResponse::Encoded)));
+        let bytes = outcome.as_ref().map_or(0, |response| response.0.len());
+        self.bytes_in_step += bytes;
+        let _untaken = (bytes > SMALL_RESPONSE_BYTES_MAX).then(|| self.untaken.charge(bytes));
+        self.queue.push((responder, outcome.map(|response| CoreResponse::Encoded { response, _untaken })));
     }
 
     pub(crate) fn push_deferred(&mut self, responder: Responder, deferred: Box<Deferred>, root: Root) {

@@ -12,7 +12,9 @@ use trilith_state::apply::chunked::{Extent, Outline};
 use trilith_testkit::{Rng, seed};
 
 use crate::harness::{TestNode, config};
-use crate::messages::{decode, delete, get_range, inner_range, keys, op, op_put, op_txn, put, txn, whole};
+use crate::messages::{
+    decode, delete, get_range, inner_range, keys, op, op_get, op_put, op_txn, put, txn, whole,
+};
 
 fn node(change: impl FnOnce(Config) -> Config) -> TestNode {
     let disk = SimDisk::new();
@@ -182,4 +184,23 @@ fn a_chunked_message_is_completed_only_if_it_has_the_announced_length() {
             assert!(matches!(read(changed), Err(StoreError::Inconsistent(_))), "{changed}, {chunk_bytes}");
         }
     }
+}
+
+#[test]
+fn the_writer_builds_no_large_responses_while_their_handlers_fall_behind() {
+    let mut node = TestNode::new();
+    node.put("large", &"v".repeat(500_000));
+    let handle = node.handle.clone();
+    let request = txn(vec![op_put("k", "v"), op_get("large")], vec![]);
+    let mut calls = Vec::from_iter((0..20).map(|_| Box::pin(kv::txn(&handle, request.clone()))));
+    assert!(calls.iter_mut().all(|call| node.poll(call.as_mut()).is_none()));
+    for _ in 0..2 * calls.len() {
+        node.step().unwrap();
+    }
+
+    let is_whole = |body: &Body| matches!(body, Body::Whole(_));
+    let bodies = Vec::from_iter(calls.into_iter().map(|call| node.run(call).unwrap()));
+    assert_eq!(bodies.iter().take_while(|body| is_whole(body)).count(), 9);
+    assert_eq!(bodies.iter().filter(|body| is_whole(body)).count(), 9);
+    assert!(is_whole(&node.run(kv::txn(&handle, request)).unwrap()), "the handlers have caught up");
 }

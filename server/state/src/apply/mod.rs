@@ -179,8 +179,18 @@ const LEASE_CHECKPOINT_VERSION: (u32, u32, u32) = (3, 6, 0);
 
 /// Applies one request to the writer's state. A rejected request is no error: its status is the response.
 pub fn apply(store: &mut Store, command: Command, cx: &mut Context<'_>) -> Result<Applied, ApplyError> {
+    apply_within(store, command, Budget::UNCHUNKED, cx)
+}
+
+/// Like [`apply`], and defers the response to a delete or a transaction if it exceeds `response_budget`.
+pub fn apply_within(
+    store: &mut Store,
+    command: Command,
+    response_budget: Budget,
+    cx: &mut Context<'_>,
+) -> Result<Applied, ApplyError> {
     let (revision_before, changes_before) = (store.view().revision(), cx.changes.len());
-    let applied = match check_and_execute(store, command, cx) {
+    let applied = match check_and_execute(store, command, response_budget, cx) {
         Ok(applied) => applied,
         Err(Failure::Refused(status)) => Applied::Done(Err(status)),
         Err(Failure::Fatal(error)) => return Err(error),
@@ -199,7 +209,12 @@ pub fn apply(store: &mut Store, command: Command, cx: &mut Context<'_>) -> Resul
     Ok(applied)
 }
 
-fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) -> Result<Applied, Failure> {
+fn check_and_execute(
+    store: &mut Store,
+    command: Command,
+    response_budget: Budget,
+    cx: &mut Context<'_>,
+) -> Result<Applied, Failure> {
     if let Some(status) = cx.alarms.refusal(&command) {
         return Err(status.into());
     }
@@ -216,11 +231,13 @@ fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) 
             return apply_put(store, &request, cx).map(|put| if had_room { put } else { Applied::OverQuota });
         }
         Command::DeleteRange(request) => {
-            return apply_write(store, write::Request::Delete(request), had_room, cx);
+            return apply_write(store, write::Request::Delete(request), had_room, response_budget, cx);
         }
-        Command::Txn(request) => return apply_write(store, write::Request::Txn(request), had_room, cx),
+        Command::Txn(request) => {
+            return apply_write(store, write::Request::Txn(request), had_room, response_budget, cx);
+        }
         Command::LeaseRevoke(request) => {
-            return apply_write(store, write::Request::Revoke(request.id), had_room, cx);
+            return apply_write(store, write::Request::Revoke(request.id), had_room, response_budget, cx);
         }
         Command::Range(request) => apply_range(store, &request, cx)?,
         Command::Compaction(request) => return Ok(apply_compaction(store, &request, cx)?),
@@ -279,6 +296,7 @@ fn apply_write(
     store: &mut Store,
     request: write::Request,
     had_room: bool,
+    response_budget: Budget,
     cx: &mut Context<'_>,
 ) -> Result<Applied, Failure> {
     let write = Write { request, header: cx.header, needs_response: cx.needs_response, had_room };
@@ -287,7 +305,7 @@ fn apply_write(
         prepared => prepared?,
     };
 
-    let response_budget = Budget::of(cx.work.left().min(Budget::UNCHUNKED.left()));
+    let response_budget = Budget::of(cx.work.left().min(response_budget.left()));
     Ok(write.execute(store, path, response_budget, cx.changes)?.finish(cx.lessor, cx.metrics))
 }
 

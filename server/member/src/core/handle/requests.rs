@@ -74,7 +74,7 @@ enum Submitted {
 
 fn encoded(response: CoreResponse) -> Outcome {
     match response {
-        CoreResponse::Encoded(response) => Ok(response),
+        CoreResponse::Encoded { response, .. } => Ok(response),
         CoreResponse::Deferred(deferred, root) => deferred.into_body(root)?.into_whole(),
     }
 }

@@ -107,7 +107,8 @@ impl Applier {
         let compacts = matches!(command, Command::Compaction(_));
         let sets_version = matches!(command, Command::ClusterVersionSet(_) | Command::DowngradeInfoSet(_));
 
-        let outcome = execute(&mut replica.store, command, waiter.is_some(), &mut context);
+        let response_budget = proposer.responses.budget();
+        let outcome = execute(&mut replica.store, command, waiter.is_some(), response_budget, &mut context);
         self.work_in_step += replica.config.long_entry_bytes - context.work.left();
 
         // The reload may meet damage too, so it counts as a part of the entry.
@@ -132,8 +133,7 @@ impl Applier {
             }
         };
         if compacts {
-            trilith_failpoint::hit("compactAfterCommitScheduledCompact");
-            replica.maintenance.compactor.request_scan();
+            schedule_compaction(replica);
         }
 
         let took = self.latency.entry_applied();
@@ -164,6 +164,12 @@ impl Applier {
             self.latency.report(&replica.shared.activity, replica.now, timing, applied);
         }
     }
+}
+
+/// Has the revisions deleted that an entry has just compacted.
+fn schedule_compaction(replica: &mut Replica) {
+    trilith_failpoint::hit("compactAfterCommitScheduledCompact");
+    replica.maintenance.compactor.request_scan();
 }
 
 /// Whether this is the empty entry with which a leader begins its term.
@@ -210,6 +216,7 @@ fn execute(
     store: &mut Store,
     command: Command,
     has_waiter: bool,
+    response_budget: Budget,
     context: &mut Context<'_>,
 ) -> Result<Applied, ApplyError> {
     trilith_failpoint::plant!(
@@ -219,7 +226,7 @@ fn execute(
     if let Command::Compaction(_) = command {
         trilith_failpoint::hit("compactBeforeCommitScheduledCompact");
     }
-    apply::apply(store, command, context)
+    apply::apply_within(store, command, response_budget, context)
 }
 
 /// The planted bug of [`execute`].

@@ -427,10 +427,11 @@ impl RequestReceiver {
         self.memory.resize(message.len());
         self.inflating.insert(JoinSet::new()).spawn_local(async move {
             let _permit = account.long_reads.acquire().await;
-            // Each attempt is charged for its buffer. The first is enough unless the message has several parts.
+            // Each attempt waits for all that the request will take. The first is enough unless the message has
+            // several parts.
             let mut bytes = gzip::stated_bytes(&message).min(limit);
             loop {
-                let memory = overload::wait(account.in_turn(account.calls.reserve(bytes))).await?;
+                let memory = overload::wait(account.in_turn(account.calls.reserve(COPIES * bytes))).await?;
                 let message = message.clone();
                 // The job owns the memory, because it outlasts a canceled call.
                 let job = move || Ok((gzip::inflate(&message, bytes)?, memory));

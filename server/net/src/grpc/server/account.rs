@@ -37,6 +37,8 @@ const RESPONSE_OVERHEAD_BYTES: usize = 1 << 10;
 /// Tracking a response until it is sent has a cost. So only one small response per this many bytes is tracked, and
 /// it is charged for the untracked ones before it.
 const SAMPLE_BYTES: usize = 32 << 10;
+/// The same for one of thousands of connections, whose untracked responses add up.
+const CROWDED_SAMPLE_BYTES: usize = 4 << 10;
 
 /// The input for which a connection needs memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -311,7 +313,8 @@ impl Account {
     pub(super) fn sample(&self, response_bytes: usize) -> Option<(usize, usize)> {
         self.unsampled_responses.update(|count| count + 1);
         self.unsampled_bytes.update(|bytes| bytes + response_bytes + RESPONSE_OVERHEAD_BYTES);
-        (self.unsampled_bytes.get() >= SAMPLE_BYTES)
+        let bytes = self.unsampled_bytes.get();
+        (bytes >= SAMPLE_BYTES || (bytes >= CROWDED_SAMPLE_BYTES && self.is_one_of_thousands()))
             .then(|| (self.unsampled_bytes.take(), self.unsampled_responses.take()))
     }
 
@@ -377,6 +380,16 @@ mod tests {
         let (waited, ()) = tokio::join!(biased; account.drained_unless_stalled(), read_once);
         assert_eq!(waited, Err(trilith_rpc::status::TOO_MANY_REQUESTS));
         assert_eq!(start.elapsed().as_secs(), 20);
+    }
+
+    #[test]
+    fn thousands_of_connections_leave_little_untracked() {
+        let pools = Pools::new(256 << 20);
+        assert_eq!(Account::new(&pools, None).sample(10_000), None);
+
+        let _others = pools.connections.charge(pools.connections.limit() / 2);
+        let account = Account::new(&pools, None);
+        assert_eq!([100, 10_000].map(|bytes| account.sample(bytes)), [None, Some((12_148, 2))]);
     }
 
     #[test]

@@ -136,7 +136,7 @@ impl Default for ResponseQueue {
 }
 
 impl ResponseQueue {
-    /// The largest response to a delete or a transaction that the writer may build now.
+    /// The largest response to a write that the writer may build now.
     pub(crate) fn budget(&self) -> Budget {
         match self.untaken.used() < UNTAKEN_BYTES_MAX {
             true => Budget::UNCHUNKED,

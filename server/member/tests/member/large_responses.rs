@@ -204,3 +204,35 @@ fn the_writer_builds_no_large_responses_while_their_handlers_fall_behind() {
     assert_eq!(bodies.iter().filter(|body| is_whole(body)).count(), 9);
     assert!(is_whole(&node.run(kv::txn(&handle, request)).unwrap()), "the handlers have caught up");
 }
+
+#[test]
+fn a_put_leaves_a_large_previous_value_to_its_handler() {
+    let mut node = TestNode::new();
+    let handle = node.handle.clone();
+    let mut values = Vec::from_iter((0..21).map(|n| format!("{n:02}").repeat(250_000)));
+    values.push(String::new());
+    let first_revision = node.put("k", &values[0]).header.unwrap().revision;
+
+    let swap =
+        |value: &String| kv::put_in_parts(&handle, pb::PutRequest { prev_kv: true, ..put("k", value) });
+    let mut calls = Vec::new();
+    for value in &values[1..] {
+        calls.push(swap(value));
+        node.step().unwrap();
+        node.step().unwrap();
+    }
+
+    let mut whole_responses = 0;
+    for (n, call) in calls.into_iter().enumerate() {
+        let body = node.run(call).unwrap();
+        whole_responses += usize::from(matches!(body, Body::Whole(_)));
+        let response: pb::PutResponse = decode(whole(body));
+        let header = response.header.unwrap();
+        assert_eq!(
+            (header.revision, header.member_id),
+            (first_revision + 1 + n as i64, handle.status().member_id)
+        );
+        assert!(response.prev_kv.unwrap().value == values[n]);
+    }
+    assert_eq!(whole_responses, 9);
+}

@@ -178,7 +178,7 @@ fn route_unary(api: &Api, core: Handle, path: &str, call: Call) {
     }
 
     match path {
-        "/etcdserverpb.KV/Put" => call.unary(move |request| kv::put(&core, request)),
+        "/etcdserverpb.KV/Put" => call.unary_in_parts(move |request| kv::put_in_parts(&core, request)),
         "/etcdserverpb.KV/Range" => start!(unary_in_parts, kv::range),
         "/etcdserverpb.KV/Txn" => start!(unary_in_parts, kv::txn),
         "/etcdserverpb.KV/DeleteRange" => {

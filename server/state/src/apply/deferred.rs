@@ -1,4 +1,4 @@
-//! Builds the response to a delete or a transaction after it was executed, if it is too large for the writer to build.
+//! Builds the response to a write after it was executed, if it is too large for the writer to build.
 //!
 //! The history has every state that the transaction went through. So the request handler reads previous values and
 //! ranges from a root, at the position of each operation, and the writer never touches them. It gives up on a
@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use trilith_engine::{Revision, Root};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
-use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest};
+use trilith_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
+};
 use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Body, RangeSize, put_bool, put_int64, put_message};
 
@@ -43,12 +45,24 @@ pub struct Deferred {
 }
 
 impl Deferred {
-    /// Whether the transaction and each nested one succeeded, in the order of their execution. Empty for a delete.
+    /// For a put outside a transaction. `header` has the revision before it.
+    pub(super) fn of_put(put: &PutRequest, header: ResponseHeader) -> Deferred {
+        let put = PutRequest { key: put.key.clone(), prev_kv: put.prev_kv, ..PutRequest::default() };
+        let success = vec![RequestOp { request: Some(Op::RequestPut(put)) }];
+        let request = Request::Txn(TxnRequest { success, ..TxnRequest::default() }, Path::of_bare_put());
+        Deferred { request, header, deleted: Vec::new() }
+    }
+
+    /// Whether the transaction and each nested one succeeded, in the order of their execution. Empty for
+    /// other writes.
     pub fn branches(&self) -> Vec<bool> {
         fn flatten(path: &Path) -> Vec<bool> {
             [path.succeeded].into_iter().chain(path.nested().flat_map(flatten)).collect()
         }
-        if let Request::Txn(_, path) = &self.request { flatten(path) } else { Vec::new() }
+        match &self.request {
+            Request::Txn(_, path) if !path.is_bare_put => flatten(path),
+            _ => Vec::new(),
+        }
     }
 
     /// Measures the response. `root` must have the request, and no later compaction. Blocks for as long as that takes.
@@ -62,6 +76,10 @@ impl Deferred {
         let mut replay = Replay { root, next, deleted: self.deleted.into_iter(), memory: memory.cloned() };
         let outline = match &self.request {
             Request::Delete(delete) => replay.delete(delete, self.header)?,
+            Request::Txn(txn, path) if path.is_bare_put => match &txn.success[..] {
+                [RequestOp { request: Some(Op::RequestPut(put)) }] => replay.put(put, self.header)?,
+                _ => return Err(TxnError::Invariant("a bare put is wrapped alone")),
+            },
             Request::Txn(txn, path) => {
                 let fields = replay.branch(txn, path)?;
                 let mut outline = replay.begin(self.header);
@@ -114,7 +132,7 @@ impl Replay {
                     response.put(|buf| totals.put(buf));
                     (OP_RANGE, response)
                 }
-                Some(Op::RequestPut(put)) => (OP_PUT, self.put(put)?),
+                Some(Op::RequestPut(put)) => (OP_PUT, self.put(put, Default::default())?),
                 Some(Op::RequestDeleteRange(delete)) => (OP_DELETE, self.delete(delete, Default::default())?),
                 Some(Op::RequestTxn(inner)) => {
                     let mut response =
@@ -131,11 +149,11 @@ impl Replay {
     }
 
     /// Advances by one change, and returns the PutResponse.
-    fn put(&mut self, request: &PutRequest) -> Result<Outline, TxnError> {
+    fn put(&mut self, request: &PutRequest, header: ResponseHeader) -> Result<Outline, TxnError> {
         let before = self.next;
         self.next.sub += 1;
 
-        let mut response = self.begin(ResponseHeader::default());
+        let mut response = self.begin(header);
         if request.prev_kv {
             let range = RangeRequest { key: request.key.clone(), ..Default::default() };
             list::put_pairs(&mut response, &self.root, before, range, PUT_PREV_KV, None)?;

@@ -182,7 +182,7 @@ pub fn apply(store: &mut Store, command: Command, cx: &mut Context<'_>) -> Resul
     apply_within(store, command, Budget::UNCHUNKED, cx)
 }
 
-/// Like [`apply`], and defers the response to a delete or a transaction if it exceeds `response_budget`.
+/// Like [`apply`], and defers the response to a put, a delete or a transaction if it exceeds `response_budget`.
 pub fn apply_within(
     store: &mut Store,
     command: Command,
@@ -228,7 +228,8 @@ fn check_and_execute(
     let had_room = cx.quota.has_room(quota::counted_size(store), quota::cost(&command));
     let response = match command {
         Command::Put(request) => {
-            return apply_put(store, &request, cx).map(|put| if had_room { put } else { Applied::OverQuota });
+            return apply_put(store, &request, response_budget, cx)
+                .map(|put| if had_room { put } else { Applied::OverQuota });
         }
         Command::DeleteRange(request) => {
             return apply_write(store, write::Request::Delete(request), had_room, response_budget, cx);
@@ -272,10 +273,14 @@ fn empty_response() -> Response {
     Response::of(&pb::EmptyResponse {})
 }
 
-fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) -> Result<Applied, Failure> {
-    // The response holds at most one pair, so it needs no budget.
+fn apply_put(
+    store: &mut Store,
+    request: &pb::PutRequest,
+    response_budget: Budget,
+    cx: &mut Context<'_>,
+) -> Result<Applied, Failure> {
     let (earlier, mut txn) = (cx.changes.len(), store.txn_after(std::mem::take(cx.changes)));
-    let mut execution = Execution::new(Budget::UNLIMITED, cx.needs_response);
+    let mut execution = Execution::new(response_budget, cx.needs_response);
     let mut put = |buf: &mut _| txn::put(&mut txn, request, cx.header, &mut execution, buf);
     let applied = match cx.needs_response {
         true => Response::try_build(SMALL_RESPONSE_BYTES, put).map(|response| Applied::Done(Ok(response))),
@@ -289,7 +294,13 @@ fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) 
         cx.work = Budget::of(cx.work.left().saturating_sub(PUT_COST_BYTES + change.kv.len()));
     }
     cx.metrics.count_ops(&execution.ops);
-    Ok(applied?)
+
+    let applied = applied?;
+    if !execution.is_deferred {
+        return Ok(applied);
+    }
+    let header = pb::ResponseHeader { revision: store.view().revision() - 1, ..cx.header };
+    Ok(Applied::Deferred(Box::new(Deferred::of_put(request, header))))
 }
 
 fn apply_write(

@@ -65,16 +65,6 @@ impl Prefetch {
     }
 }
 
-/// The size of a key's current pair. Zero if there is none, or if finding it would wait for the disk.
-pub fn pair_bytes(view: View<'_>, key: &[u8]) -> usize {
-    let view = view.nonblocking();
-    let current = view.keys(key_range(key, &[]), 0).and_then(|mut keys| {
-        let meta = keys.next_within(&mut { usize::MAX })?;
-        Ok(meta.and_then(|meta| meta.pair_len()))
-    });
-    current.ok().flatten().unwrap_or(0)
-}
-
 /// About the most pages that a command can miss at a time.
 pub fn misses_max(command: &Command) -> usize {
     match command {

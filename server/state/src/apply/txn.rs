@@ -161,9 +161,15 @@ impl Execution {
 pub struct Path {
     pub(super) succeeded: bool,
     nested: Vec<Path>,
+    /// The transaction only wraps a put, whose response is deferred.
+    pub(super) is_bare_put: bool,
 }
 
 impl Path {
+    pub(super) fn of_bare_put() -> Path {
+        Path { succeeded: true, nested: Vec::new(), is_bare_put: true }
+    }
+
     pub(super) fn nested(&self) -> std::slice::Iter<'_, Path> {
         self.nested.iter()
     }
@@ -176,7 +182,7 @@ impl Path {
 
 /// Evaluates all comparisons on one state: those of the transaction, and those nested in the branch taken.
 pub fn decide(view: View<'_>, request: &TxnRequest, budget: &mut Budget) -> Result<Path, TxnError> {
-    let mut path = Path { succeeded: comparisons_hold(view, request, budget)?, nested: Vec::new() };
+    let mut path = Path { succeeded: comparisons_hold(view, request, budget)?, ..Path::default() };
 
     // Nested comparisons too see the state before the transaction, as in etcd.
     for op in path.ops(request) {

@@ -102,7 +102,7 @@ impl Handle {
         async move { encoded(response.await?) }
     }
 
-    /// Like [`Handle::propose`], for a delete or a transaction. Its response may be of any size.
+    /// Like [`Handle::propose`], for a put, a delete or a transaction. Its response may be of any size.
     pub fn propose_large(
         &self,
         command: &Command,
@@ -163,8 +163,7 @@ impl Handle {
 
         scope::note_write();
         activity::note_proposal(id, &data);
-        // A short put can make the writer copy a large value, and no client is charged for that copy at first.
-        let bytes = data.len() + self.copied_bytes(command);
+        let bytes = data.len();
         let is_large = bytes > SMALL_WRITE_BYTES_MAX;
         let turn = is_large.then(|| self.shared.large_writes.try_reserve(bytes)).flatten();
         let must_wait = is_large && turn.is_none();
@@ -226,16 +225,6 @@ impl Handle {
         let mut awaits_space = self.shared.awaits_space.subscribe();
         let decided = async { drop(awaits_space.wait_for(|awaits| !awaits).await) };
         timeout(self.shared.runtime, self.request_timeout(), decided).await.ok_or(status::NO_SPACE)
-    }
-
-    /// The size of the stored pair that a put returns or keeps.
-    fn copied_bytes(&self, command: &Command) -> usize {
-        match command {
-            Command::Put(put) if put.prev_kv || put.ignore_value => {
-                prefetch::pair_bytes(self.root().view(), &put.key)
-            }
-            _ => 0,
-        }
     }
 
     /// Whether a command needs pages that are not cached.

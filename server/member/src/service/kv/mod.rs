@@ -89,6 +89,14 @@ pub fn put(
     propose(handle, check_put(&request), Command::Put(request), Handle::propose)
 }
 
+/// Like [`put`], and returns a large previous value in parts.
+pub fn put_in_parts(
+    handle: &Handle,
+    request: PutRequest,
+) -> impl Future<Output = Result<Body, Status>> + Send + use<> {
+    propose(handle, check_put(&request), Command::Put(request), Handle::propose_large)
+}
+
 /// Deletes an interval of keys.
 pub fn delete_range(
     handle: &Handle,

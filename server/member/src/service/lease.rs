@@ -11,6 +11,7 @@ use trilith_proto::etcdserverpb::{
 use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::{Body, Response};
+use trilith_rpc::runtime::timeout;
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::command::Command;
 use trilith_state::apply::quota;
@@ -145,7 +146,11 @@ pub async fn leases(handle: &Handle, _: LeaseLeasesRequest) -> Result<Response, 
 async fn reserve_list(handle: &Handle, bytes: usize) -> Result<Reservation, Status> {
     let budget = handle.pools().budget();
     if bytes <= budget.turn_bytes_max() {
-        return Ok(budget.reserve(bytes).await);
+        // The waiting calls may themselves fill the budget, so only their end can make room.
+        let limit = MEMORY_POLL_INTERVAL * MEMORY_POLLS_MAX as u32;
+        return timeout(handle.runtime(), limit, budget.reserve(bytes))
+            .await
+            .ok_or(status::TOO_MANY_REQUESTS);
     }
 
     for polls in 0..MEMORY_POLLS_MAX {

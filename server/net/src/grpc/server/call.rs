@@ -201,8 +201,7 @@ async fn send_parts(
         outgoing.borrow_mut().large = Some(Rc::new(large));
         Ok((next_part(&account, parts).await?, memory))
     });
-    let first = pin!(crate::overload::unless_evicted(account.responses.budget(), first));
-    let first = pin!(account.responses.budget().slow_readers().unless_evicted(first));
+    let first = pin!(crate::overload::unless_root_is_costly(account.responses.budget(), first));
     let first = run_cancelable(first, &mut deadline, poll_gone).await;
     let ((mut part, mut rest), mut memory) = match first {
         Some(Ok(first)) => first,

@@ -12,6 +12,7 @@ use std::task::Poll;
 
 use h2::SendStream;
 use h2::server::SendResponse;
+use tokio::sync::SemaphorePermit;
 use trilith_rpc::lasting;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::response::Response;
@@ -26,7 +27,7 @@ use super::large_response::{EVICTED, LONG_READ_BYTES, LargeResponse, Waiter};
 use super::tables::Slots;
 use super::txn_size::TxnSize;
 use super::wire;
-use crate::overload::{Progress, eviction};
+use crate::overload::{self, Progress, eviction};
 use crate::rope::Rope;
 
 /// A response up to this size goes to h2 in one piece, and is never reset.
@@ -142,20 +143,40 @@ impl Execution {
                 Poll::Pending
             });
 
-            match finished.await {
-                Some(outcome) => return outcome.map_err(|status| failure_of(self.waiter(), status)),
-                None if self.scope.is_in_long_read => {
-                    if permit.is_none() {
-                        permit = Box::pin(account.long_reads.acquire()).await.ok();
-                    }
-                    let bytes = LONG_READ_BYTES + self.operations * POSITION_BYTES_PER_OPERATION;
-                    let begin = LargeResponse::begin(Rc::clone(account), bytes, self.waiter());
-                    self.memory = Some(Box::new(Box::pin(begin).await?));
-                }
-                None if self.scope.has_written => drop(Box::pin(account.drained()).await),
-                None => Box::pin(account.drained_unless_stalled()).await?,
+            if let Some(outcome) = finished.await {
+                return outcome.map_err(|status| failure_of(self.waiter(), status));
             }
+
+            let waiter = self.waiter();
+            let waiting = self.wait(account, &mut permit);
+            let waited = match is_new {
+                true => Box::pin(waiting).await,
+                // The handler may hold a root, and notices no eviction while it is not polled.
+                false => Box::pin(overload::unless_root_is_costly(account.responses.budget(), waiting)).await,
+            };
+            waited.map_err(|status| failure_of(waiter, status))?;
         }
+    }
+
+    /// Waits until the handler may be polled again: for the memory of its long read, or for its client to read.
+    async fn wait<'a>(
+        &mut self,
+        account: &'a Rc<Account>,
+        permit: &mut Option<SemaphorePermit<'a>>,
+    ) -> Result<(), Status> {
+        if self.scope.is_in_long_read {
+            if permit.is_none() {
+                *permit = account.long_reads.acquire().await.ok();
+            }
+            let bytes = LONG_READ_BYTES + self.operations * POSITION_BYTES_PER_OPERATION;
+            self.memory =
+                Some(Box::new(LargeResponse::begin(Rc::clone(account), bytes, self.waiter()).await?));
+        } else if self.scope.has_written {
+            drop(account.drained().await);
+        } else {
+            account.drained_unless_stalled().await?;
+        }
+        Ok(())
     }
 
     /// Fails if a response must be dropped, because it has not waited for memory and there is none.
@@ -249,7 +270,11 @@ async fn send_tracked(
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::time::Duration;
+
     use prost::Message;
+    use tokio::time::timeout;
     use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
     use trilith_rpc::holder::FREE_BYTES;
     use trilith_rpc::pool::Pools;
@@ -269,6 +294,24 @@ mod tests {
 
         let _others = account.calls.budget().charge(2 * account.calls.budget().limit());
         assert_eq!([2, 100, 200].map(charged_bytes), [Ok(0), Ok(FREE_BYTES), Err(status::TOO_MANY_REQUESTS)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_that_waits_for_the_memory_of_its_response_can_be_evicted() {
+        let pools = Pools::new(256 << 20);
+        let budget = pools.budget();
+        let account = Account::new(&pools, None);
+        let _others = [budget.charge(budget.limit()), budget.unsent_responses().charge(budget.limit())];
+        let handler = pin!(async {
+            trilith_rpc::scope::note_write();
+            trilith_rpc::blocking::read(&trilith_rpc::runtime::Inline, || Ok(())).await
+        });
+
+        let mut execution = Execution::new(&account);
+        let mut call = pin!(execution.run(&account, Class::Put, handler));
+        assert!(timeout(Duration::from_secs(60), call.as_mut()).await.is_err());
+        assert_eq!(budget.slow_readers().evict_oldest(Duration::ZERO), 1);
+        assert_eq!(call.await, Err(RESPONSE_DROPPED));
     }
 
     #[test]

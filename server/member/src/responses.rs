@@ -20,7 +20,7 @@ use trilith_state::apply::range::Budget;
 
 /// The charge for a call covers a response of this size.
 const SMALL_RESPONSE_BYTES_MAX: usize = 4 << 10;
-/// The larger responses that may be on their way to their handlers: those of a few steps.
+/// The total size of larger responses that may wait for their handlers. A step of the core builds about 1 MiB.
 const UNTAKEN_BYTES_MAX: usize = 4 << 20;
 
 /// A response as the core passes it to a request handler.

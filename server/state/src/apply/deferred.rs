@@ -2,7 +2,7 @@
 //!
 //! The history has every state that the transaction went through. So the request handler reads previous values and
 //! ranges from a root, at the position of each operation, and the writer never touches them. It gives up on a
-//! response above 1 MiB, and only counts what each operation deleted.
+//! response above its budget, which is at most 1 MiB, and only counts what each operation deleted.
 
 use std::sync::Arc;
 

@@ -166,7 +166,7 @@ impl Applier {
     }
 }
 
-/// Has the revisions deleted that an entry has just compacted.
+/// Starts the background deletion of the revisions that an entry has just compacted.
 fn schedule_compaction(replica: &mut Replica) {
     trilith_failpoint::hit("compactAfterCommitScheduledCompact");
     replica.maintenance.compactor.request_scan();

@@ -14,7 +14,7 @@ use trilith_tls::{Settings, Source};
 
 use crate::authority::{Authority, Files, Pair, unchanged};
 use crate::support::cluster::{Cluster, Launch, alarms, alter_value, get, new_launches, put, strs, until};
-use crate::support::{Client, block_on, new_data_dir, spawn};
+use crate::support::{Client, Member, block_on, new_data_dir, spawn};
 
 /// Prepares three members with custom peer URLs.
 fn prepare(name: &str, url: impl Fn(&Launch) -> String) -> Cluster {
@@ -34,6 +34,17 @@ async fn assert_replicates(cluster: &Cluster) {
         put(cluster.launches[writer].client, key, &value).await.unwrap();
         for reader in &cluster.launches {
             assert_eq!(get(reader.client, key).await.unwrap().as_ref(), Some(&value));
+        }
+    }
+}
+
+/// The next log line about a peer that the member has rejected. Skips the handshakes that the peer broke off, as a
+/// killed one does.
+fn next_rejection(member: &Member) -> String {
+    loop {
+        let line = member.wait_for("rejected connection on peer endpoint").pop().unwrap();
+        if !line.contains("os error") {
+            return line;
         }
     }
 }
@@ -95,8 +106,8 @@ fn members_verify_each_other_and_reload_certificates() {
     files.files.pair("infra2", &files.pair("mallory", 20));
     let mallory = cluster.spawn(2, &strs(&files.flags(2)));
     for member in &members {
-        let lines = member.wait_for("rejected connection on peer endpoint");
-        assert!(lines.last().unwrap().contains("client certificate authentication failed"), "{lines:#?}");
+        let line = next_rejection(member);
+        assert!(line.contains("client certificate authentication failed"), "{line}");
     }
     block_on(async {
         until(async || put(cluster.launches[0].client, "without", "1").await.ok()).await;
@@ -210,8 +221,8 @@ fn the_peer_port_refuses_clients_without_a_certificate() {
         let response = members_at(cluster.launches[0].peer, &files.dialing(0)).await.unwrap();
         assert!(response.starts_with(b"HTTP/1.1 200 OK"), "{:?}", String::from_utf8_lossy(&response));
     });
-    let lines = members[0].wait_for("rejected connection on peer endpoint");
-    assert!(lines.last().unwrap().contains("tls: client didn't provide a certificate"), "{lines:#?}");
+    let line = next_rejection(&members[0]);
+    assert!(line.contains("tls: client didn't provide a certificate"), "{line}");
     // A certificate for another address is refused too, unless SAN verification is off.
     block_on(async {
         members_at(cluster.launches[0].peer, &elsewhere).await.unwrap_err();

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 
 use self::batch::Batch;
-use self::checkpoints::{CheckpointKind, Checkpoints, Committed};
+use self::checkpoints::{CheckpointKind, Checkpoints, Committed, NodeMemory};
 pub use self::defragment::DefragmentProgress;
 use self::dirty::DirtyBytes;
 pub use self::fork::Fork;
@@ -408,7 +408,10 @@ impl Store {
     /// The growth in memory since the running checkpoint began, or one that was abandoned on a full disk. None if
     /// there is no such checkpoint, so that no memory is about to be freed.
     pub fn memory_since_checkpoint(&self) -> Option<usize> {
-        self.checkpoints.memory_at_begin().map(|before| self.memory_bytes().saturating_sub(before))
+        let before = self.checkpoints.memory_at_begin()?;
+        // The total alone would hide new changes behind the nodes that are freed meanwhile, as when old roots end.
+        let dirty_growth = self.dirty_bytes().saturating_sub(before.dirty);
+        Some(self.memory_bytes().saturating_sub(before.total).max(dirty_growth))
     }
 
     /// Whether dirty nodes hold as much as the options allow or a fork has spilled, and no checkpoint is running.
@@ -459,7 +462,8 @@ impl Store {
 
         self.batch.garbage.pool.clear();
         trilith_failpoint::hit("commitBeforePreCommitHook");
-        let mut job = self.checkpoints.begin(self.published(), kind);
+        let memory = NodeMemory { total: self.memory_bytes(), dirty: self.dirty_bytes() };
+        let mut job = self.checkpoints.begin(self.published(), kind, memory);
         trilith_failpoint::hit("commitAfterPreCommitHook");
 
         job.retired = std::mem::take(&mut self.batch.retired);

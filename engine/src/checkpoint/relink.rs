@@ -79,9 +79,7 @@ impl Relink<'_> {
             }
 
             own.relink_children();
-            own.relink_large(|extent, live| {
-                !extent.is_sparse(live) && self.orphans.remove(&extent).is_some()
-            });
+            own.relink_large(|extent| self.orphans.remove(&extent).is_some());
         }
         dirty_bytes + node.blobs().map(|blob| blob.held_bytes()).sum::<usize>()
     }

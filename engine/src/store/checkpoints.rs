@@ -37,13 +37,20 @@ pub(super) enum CheckpointKind {
     Light,
 }
 
+/// The memory of the store's nodes at one moment, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NodeMemory {
+    pub(super) total: usize,
+    pub(super) dirty: usize,
+}
+
 #[derive(Debug, Clone, Copy)]
 struct Running {
     kind: CheckpointKind,
     /// The batch whose root it has frozen.
     batch: u64,
     /// The memory in use when it began. Retries on a full disk keep the first value.
-    memory_bytes: usize,
+    memory: NodeMemory,
 }
 
 #[derive(Debug)]
@@ -127,8 +134,8 @@ impl Checkpoints {
     }
 
     /// The memory in use when the running or abandoned checkpoint began.
-    pub(super) fn memory_at_begin(&self) -> Option<usize> {
-        self.running().or(self.abandoned).map(|checkpoint| checkpoint.memory_bytes)
+    pub(super) fn memory_at_begin(&self) -> Option<NodeMemory> {
+        self.running().or(self.abandoned).map(|checkpoint| checkpoint.memory)
     }
 
     pub(super) fn pinned_bytes(&self) -> u64 {
@@ -195,10 +202,15 @@ impl Checkpoints {
     }
 
     /// Freezes the published root. The job only writes that root; the caller adds the work of the other parts.
-    pub(super) fn begin(&mut self, state: Arc<State>, kind: CheckpointKind) -> CheckpointJob {
+    pub(super) fn begin(
+        &mut self,
+        state: Arc<State>,
+        kind: CheckpointKind,
+        memory: NodeMemory,
+    ) -> CheckpointJob {
         assert!(self.garbage.nodes.is_empty(), "the last checkpoint resolved all replaced nodes");
-        let memory_bytes = self.memory_at_begin().unwrap_or_else(|| state.source.memory().bytes());
-        let running = Running { kind, batch: state.batch, memory_bytes };
+        let memory = self.memory_at_begin().unwrap_or(memory);
+        let running = Running { kind, batch: state.batch, memory };
         let mut space = self.lend_space(SpaceOwner::Checkpoint(running), &state.generation);
 
         let is_pinned = self.pinned_bytes() > 0 || self.is_replaced_file_pinned();

@@ -105,3 +105,42 @@ fn a_store_ten_times_the_budget_is_served_within_it() {
     assert_eq!(entries, keys);
     assert!(store.cached_bytes() <= budget / 4 + 64 * KIB, "{}", store.cached_bytes());
 }
+
+#[test]
+fn a_checkpoint_frees_a_large_value_that_compresses_to_little_in_a_leaf_that_keeps_changing() {
+    let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
+    let value = vec![0; 1024 * KIB];
+    store.insert(TreeId::Meta, &[0], &value).unwrap();
+    for key in 1..10 {
+        store.publish();
+        let job = store.begin_checkpoint().unwrap();
+        store.insert(TreeId::Meta, &[key], &value).unwrap();
+        store.publish();
+        store.finish_checkpoint(job.run().unwrap()).unwrap();
+        assert_eq!(store.dirty_bytes() / value.len(), 1, "only value {key} is unwritten");
+    }
+
+    checkpoint(&mut store);
+    for key in 0..10 {
+        assert!(*store.view().get(TreeId::Meta, &[key]).unwrap().unwrap() == value[..]);
+    }
+}
+
+#[test]
+fn the_end_of_an_old_root_does_not_hide_the_writes_since_a_checkpoint_began() {
+    let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
+    let value = Rng::new(seed(32)).bytes(1024 * KIB);
+    store.insert(TreeId::Meta, b"pinned", &value).unwrap();
+    store.publish();
+    let root = store.reader().root();
+    checkpoint(&mut store);
+    checkpoint(&mut store);
+
+    store.insert(TreeId::Meta, b"frozen", b"").unwrap();
+    store.publish();
+    let _job = store.begin_checkpoint().unwrap();
+    drop(root);
+    store.insert(TreeId::Meta, b"new", &value).unwrap();
+    store.publish();
+    assert_eq!(store.memory_since_checkpoint().map(|bytes| bytes / value.len()), Some(1));
+}

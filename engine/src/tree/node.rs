@@ -166,6 +166,9 @@ pub(crate) struct Released {
     pub(crate) blob_bytes: usize,
 }
 
+/// The most memory that stays in use for the sake of a sparse extent. Megabytes of zeros fill less than half a page.
+const REPACKED_BYTES_MAX: usize = 64 << 10;
+
 const POOLED_IS_UNSHARED: &str = "a pooled node is not shared";
 
 /// Mutable access to a node that was just taken from the pool.
@@ -483,8 +486,9 @@ impl Node {
     }
 
     /// Replaces the blobs that the checkpoint has written with references, if `claim` grants the node their extent.
-    /// `claim` gets the extent and its live bytes. The other blobs stay in memory and count as unwritten.
-    pub(crate) fn relink_large(&mut self, mut claim: impl FnMut(Extent, u64) -> bool) {
+    /// The other blobs stay in memory and count as unwritten. So do short ones in a sparse extent, which the next
+    /// checkpoint packs together with their new neighbours.
+    pub(crate) fn relink_large(&mut self, mut claim: impl FnMut(Extent) -> bool) {
         let written: Vec<(usize, CellPart, usize, LargeRef)> = self
             .memory_parts()
             .filter_map(|(i, part, location)| {
@@ -494,7 +498,15 @@ impl Node {
 
         let mut usages = Vec::new();
         written.iter().for_each(|(.., large)| add_usage(&mut usages, large));
-        usages.retain(|usage| claim(usage.extent, usage.live));
+        let held_bytes = |extent: Extent| -> usize {
+            let parts = written.iter().filter(|(.., large)| large.extent == extent);
+            parts.map(|(_, _, location, _)| self.blob(*location).held_bytes()).sum()
+        };
+        usages.retain(|usage| {
+            let is_kept =
+                usage.extent.is_sparse(usage.live) && held_bytes(usage.extent) <= REPACKED_BYTES_MAX;
+            !is_kept && claim(usage.extent)
+        });
 
         for (i, part, location, large) in written {
             let blob = self.take_blob(location);

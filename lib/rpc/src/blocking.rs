@@ -116,6 +116,14 @@ pub async fn scan<T: Send + 'static>(
     read_in(&SCANS, runtime, work).await
 }
 
+/// Like [`scan`], for a client's call. It fails if it is evicted, as other reads do.
+pub async fn scan_unless_evicted<T: Send + 'static>(
+    runtime: &dyn Runtime,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    unless_evicted(runtime, pin!(scan(runtime, work))).await
+}
+
 /// Like [`read`], for an operator's question. It takes no slot from the reads of applications.
 pub async fn inspect<T: Send + 'static>(
     runtime: &dyn Runtime,
@@ -146,7 +154,8 @@ pub async fn read_for_repair<T: Send + 'static>(
     read_in(&REPAIR_READS, runtime, work).await
 }
 
-async fn unless_evicted<T>(
+/// Runs a read that holds a root while it waits, as one of the runtime's [slow readers](crate::slow_readers).
+pub async fn unless_evicted<T>(
     runtime: &dyn Runtime,
     read: Pin<&mut impl Future<Output = Result<T, Status>>>,
 ) -> Result<T, Status> {
@@ -254,9 +263,10 @@ mod tests {
             move || Err::<Body, _>(Status::internal(format_args!("{root:?} was read")))
         };
         let list = work();
-        let calls: [Call<'_>; 3] = [
+        let calls: [Call<'_>; 4] = [
             Box::pin(read(&runtime, work())),
             Box::pin(inspect(&runtime, work())),
+            Box::pin(scan_unless_evicted(&runtime, work())),
             Box::pin(respond(&runtime, pools.budget(), move |_| list())),
         ];
 

@@ -70,6 +70,11 @@ impl SlowReaders {
         &self,
         mut read: Pin<&mut impl Future<Output = Result<T, Status>>>,
     ) -> Result<T, Status> {
+        // Most reads never wait, and then take no lock.
+        if let Poll::Ready(outcome) = poll_fn(|cx| Poll::Ready(read.as_mut().poll(cx))).await {
+            return outcome;
+        }
+
         let (sender, mut evicted) = oneshot::channel::<()>();
         let _reader = self.add(move || drop(sender));
         poll_fn(|cx| match read.as_mut().poll(cx) {

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::pin::pin;
 
 use tokio::sync::oneshot;
 use trilith_engine::{Miss, Root, StoreError, View};
@@ -141,14 +142,16 @@ pub async fn retry<T, E: ReadFailure>(
     None
 }
 
-/// Like [`try_read`], but moves the read to a thread that may block if it misses too many pages.
+/// Like [`try_read`], but moves the read to a thread that may block if it misses too many pages. It fails if it is
+/// evicted as a slow reader.
 pub async fn read<T: Send + 'static, E: ReadFailure + Into<Status>>(
     runtime: &dyn Runtime,
     root: Root,
     read: impl Fn(View<'_>) -> Result<T, E> + Send + Sync + 'static,
 ) -> Result<T, Status> {
-    if let Some(result) = try_read(runtime, &root, &read).await {
-        return result.map_err(E::into);
+    let attempts = async { try_read(runtime, &root, &read).await.transpose().map_err(E::into) };
+    if let Some(output) = blocking::unless_evicted(runtime, pin!(attempts)).await? {
+        return Ok(output);
     }
     blocking::read(runtime, move || read(root.view().scanning()).map_err(E::into)).await
 }

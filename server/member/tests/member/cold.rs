@@ -24,6 +24,7 @@ use trilith_testkit::{Rng, TempDir};
 use crate::messages::{decode, get, get_range, inner_range, op_get, op_put, put, text, txn, whole};
 
 const KEYS: usize = 5000;
+const LARGE_VALUE_BYTES: usize = 1 << 20;
 const EIO: i32 = 5;
 
 #[derive(Debug, Default)]
@@ -203,6 +204,18 @@ impl Member {
         self.run(call)
     }
 
+    /// Writes a checkpoint. Returns the memory that then stays only until `reader` is dropped.
+    fn bytes_pinned_by<T>(&mut self, reader: T) -> usize {
+        let handle = self.core.handle();
+        let checkpoint = self.core.begin_last_checkpoint().unwrap();
+        self.core.finish_job(checkpoint.run()).unwrap();
+        self.run(kv::put(&handle, put("small", ""))).unwrap();
+
+        let with_reader = handle.reader().memory_bytes();
+        drop(reader);
+        with_reader - handle.reader().memory_bytes()
+    }
+
     /// Lets the repair read the reported page again, and returns the alarms after that.
     fn alarms_after_second_read(&mut self) -> Vec<pb::AlarmType> {
         assert_eq!(self.alarms(), [pb::AlarmType::Corrupt], "no entry may meet the page meanwhile");
@@ -294,9 +307,8 @@ fn a_watcher_that_waits_for_the_disk_delays_no_other_request() {
 
 #[test]
 fn a_paused_stream_keeps_no_old_root_for_its_round() {
-    const VALUE_BYTES: usize = 1 << 20;
     let (mut member, handle) = Member::cold();
-    member.run(kv::put(&handle, put("large", &"v".repeat(VALUE_BYTES)))).unwrap();
+    member.run(kv::put(&handle, put("large", &"v".repeat(LARGE_VALUE_BYTES)))).unwrap();
     let start_revision = member.revision() - 100;
     let mut stream = handle.hub().open();
     stream
@@ -307,15 +319,21 @@ fn a_paused_stream_keeps_no_old_root_for_its_round() {
     // A pin would stop following the writer here.
     let compaction = pb::CompactionRequest { revision: start_revision, physical: false };
     member.run(kv::compact(&handle, compaction)).unwrap();
-    // The large value is now on the disk, so only an old root would keep it in memory.
-    let checkpoint = member.core.begin_last_checkpoint().unwrap();
-    member.core.finish_job(checkpoint.run()).unwrap();
-    member.run(kv::put(&handle, put("small", ""))).unwrap();
+    let kept_bytes = member.bytes_pinned_by(stream);
+    assert!(kept_bytes < LARGE_VALUE_BYTES, "the stream has kept {kept_bytes} bytes");
+}
 
-    let with_stream = handle.reader().memory_bytes();
-    drop(stream);
-    let kept_bytes = with_stream - handle.reader().memory_bytes();
-    assert!(kept_bytes < VALUE_BYTES, "the stream has kept {kept_bytes} bytes");
+#[test]
+fn reads_that_wait_for_the_disk_keep_no_old_root() {
+    let (mut member, handle) = Member::cold();
+    member.run(kv::put(&handle, put("large", &"v".repeat(LARGE_VALUE_BYTES)))).unwrap();
+    let mut get = Box::pin(read(&handle, 1000));
+    let mut transaction = Box::pin(kv::txn(&handle, txn(vec![op_get(&key(3000))], vec![])));
+    member.hold(get.as_mut());
+    member.hold(transaction.as_mut());
+
+    let kept_bytes = member.bytes_pinned_by((get, transaction));
+    assert!(kept_bytes < LARGE_VALUE_BYTES, "the reads have kept {kept_bytes} bytes");
 }
 
 #[test]

@@ -61,19 +61,25 @@ pub async fn range(handle: &Handle, request: RangeRequest) -> Result<Body, Statu
 
 /// Reads within a small budget on this thread. A read that exceeds it starts over on a thread that may block.
 async fn read(handle: &Handle, request: &RangeRequest) -> Result<Body, Status> {
-    let root = handle.root();
-    permit::range(&handle.guard(&root)?, request)?;
-    let header = header(handle, &root);
+    // Each attempt takes its own root, so that none is pinned while thousands of reads wait for the disk.
+    let begin = || {
+        let root = handle.root();
+        permit::range(&handle.guard(&root)?, request)?;
+        Ok::<_, Status>((header(handle, &root), root))
+    };
 
-    let small = |view: View<'_>| {
+    let small = || {
+        let (header, root) = begin()?;
+        let view = root.view().nonblocking();
         let mut budget = Budget::INLINE;
         Response::try_build(RESPONSE_BYTES, |buf| range::range(view, request, header, &mut budget, buf))
     };
-    match cold::try_read(handle.runtime(), &root, small).await {
+    match cold::retry(handle.runtime(), small).await {
         None | Some(Err(ReadError::OverBudget)) => {}
         Some(done) => return Ok(done?.into()),
     }
 
+    let (header, root) = begin()?;
     let request = request.clone();
     blocking::respond(handle.runtime(), handle.pools().budget(), move |memory| {
         Ok(list::respond_within(root, request, header, Some(memory))?)
@@ -148,21 +154,26 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Body, Status> {
 }
 
 async fn serve_read_only_txn(handle: &Handle, request: &Arc<TxnRequest>) -> Result<Body, Status> {
-    let root = handle.root();
-    permit::txn(root.view(), &handle.guard(&root)?, request)?;
-    let header = header(handle, &root);
+    let begin = || {
+        let root = handle.root();
+        permit::txn(root.view(), &handle.guard(&root)?, request)?;
+        Ok::<_, Status>((header(handle, &root), root))
+    };
     let metrics = Arc::clone(handle.metrics());
 
-    let small = |view: View<'_>| {
+    let small = || {
+        let (header, root) = begin()?;
+        let view = root.view().nonblocking();
         let mut budget = Budget::INLINE;
         let path = txn::decide(view, request, &mut budget)?;
         read_txn(view, (request, &path), header, budget)?.ok_or(TxnError::Read(ReadError::OverBudget))
     };
-    match cold::try_read(handle.runtime(), &root, small).await {
+    match cold::retry(handle.runtime(), small).await {
         None | Some(Err(TxnError::Read(ReadError::OverBudget))) => {}
         Some(done) => return Ok(count_ranges(&metrics, done?)),
     }
 
+    let (header, root) = begin()?;
     let budget = handle.pools().budget();
     let is_like_list = has_at_most_one_range(&request.success) && has_at_most_one_range(&request.failure);
     let request = Arc::clone(request);

@@ -35,6 +35,8 @@ const LARGE_WRITES_BYTES_MAX: usize = 4 << 20;
 /// The pages that all writes together may be waiting for. Each takes half a KiB meanwhile, and the disk needs far
 /// fewer to be busy.
 const LOADING_PAGES_MAX: usize = 4096;
+/// The hashes that clients may have in progress. Each pins a root, and more would only share the same processors.
+const HASHES_MAX: usize = 4;
 
 /// The alignment keeps the reference count, which every request changes, off the cache lines that the core reads.
 #[derive(Debug)]
@@ -56,6 +58,8 @@ pub(super) struct Shared {
     pub(super) large_writes: Arc<Pool>,
     /// Counts the pages that writes load before they are proposed.
     pub(super) loading_pages: Arc<Pool>,
+    /// Counts the hashes in progress.
+    pub(super) hashes: Arc<Pool>,
     pub(super) lessor: Mutex<Lessor>,
     lease_memory: Mutex<Reservation>,
     pub(super) write_limits: Mutex<WriteLimits>,
@@ -147,6 +151,7 @@ impl Shared {
             relays: Mutex::default(),
             large_writes: Pool::new(LARGE_WRITES_BYTES_MAX),
             loading_pages: Pool::new(LOADING_PAGES_MAX),
+            hashes: Pool::new(HASHES_MAX),
             lessor: Mutex::new(lessor),
             lease_memory: Mutex::new(config.pools.connections.charge(0)),
             write_limits: Mutex::default(),

@@ -105,8 +105,9 @@ async fn scan_latest_root<T: Send + 'static>(
     handle: &Handle,
     scan: impl FnOnce(View<'_>) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<(ResponseHeader, T), Status> {
+    let _turn = handle.turn_to_hash().await;
     let member = handle.clone();
-    blocking::scan(handle.runtime(), move || {
+    blocking::scan_unless_evicted(handle.runtime(), move || {
         let root = member.root();
         let header = member.header(root.view().revision(), root.applied().1);
         Ok((header, scan(root.view().scanning())?))

@@ -22,7 +22,7 @@ pub use self::requests::{OverQuota, WriteLimit};
 use trilith_rpc::activity;
 pub use trilith_rpc::activity::LastCaller;
 use trilith_rpc::credentials::Caller;
-use trilith_rpc::pool::Pools;
+use trilith_rpc::pool::{Pools, Reservation};
 use trilith_rpc::response::Response;
 use trilith_rpc::runtime::Runtime;
 use trilith_state::apply::Outcome;
@@ -114,6 +114,11 @@ impl Handle {
     /// The pools that bound the memory of clients.
     pub fn pools(&self) -> &Pools {
         &self.shared.pools
+    }
+
+    /// Waits until a client's hash may begin. Connections take turns.
+    pub(crate) async fn turn_to_hash(&self) -> Reservation {
+        self.shared.hashes.reserve(1).await
     }
 
     pub(crate) fn runtime(&self) -> &'static dyn Runtime {

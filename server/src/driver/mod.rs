@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep_until};
 use trilith_member::core::{Core, Outgoing};
 use trilith_member::error::Fatal;
 use trilith_member::maintenance::{Job, JobKind, JobResult};
+use trilith_process::memory::PinnedMemory;
 use trilith_process::runtime::event_fd;
 use trilith_process::worker;
 
@@ -115,6 +116,7 @@ pub async fn run(
     let log = register_log(&core)?;
     let start = Instant::now();
     let mut jobs = Jobs::default();
+    let mut pinned_memory = PinnedMemory::default();
     let mut shutdown = std::pin::pin!(shutdown);
     let mut timer = std::pin::pin!(sleep_until(start));
     // Set while the shutdown waits for a leadership transfer.
@@ -134,6 +136,7 @@ pub async fn run(
         if let Some(outgoing) = core.take_outgoing() {
             send(outgoing);
         }
+        pinned_memory.check();
 
         if core.is_removed() {
             break Ended::Removed;

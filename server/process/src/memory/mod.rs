@@ -5,17 +5,18 @@
 //! and the elastic parts are sized so that both can fill up before `guard` refuses calls.
 
 mod guard;
+mod pinned;
 mod system;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
 
 use tokio::sync::watch;
 use trilith_rpc::lasting;
 use trilith_rpc::pool::{Pool, Pools, Reservation};
 
 use guard::{Guard, Measurement, Verdict, refusal_line};
+pub use pinned::PinnedMemory;
 pub(crate) use system::size_field;
 pub use system::{limit, resident};
 
@@ -36,10 +37,6 @@ const STEPS_MIN: usize = 8;
 const UNCHARGED_DIVISOR: usize = 16;
 /// The limit divided by this is what a burst can add between two measurements.
 const EDGE_DIVISOR: usize = 32;
-/// Younger readers share their roots with the writer, or soon end by themselves.
-const SLOW_READER_AGE_MIN: Duration = Duration::from_secs(2);
-/// The same, when memory is nearly exhausted. A fast writer can fill a small limit within two seconds.
-const URGENT_READER_AGE_MIN: Duration = Duration::from_millis(100);
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_or(ASSUMED_BYTES)).into());
 static USABLE: LazyLock<watch::Sender<usize>> =
@@ -88,9 +85,7 @@ pub fn follow(limit: u64) {
     let budget = |memory| STORE.get().map_or(0, |(_, budget)| budget(memory));
     let store = STORE.get().map_or(0, |(used, _)| used());
     let used = to_usize(system::unreclaimable().unwrap_or(0));
-    if readers_pin_too_much(limit, used, pinned_bytes()) {
-        evict_slow_readers(reader_age_min(limit, used));
-    }
+    pinned::evict_after_measurement(limit, used);
 
     // What the store holds beyond its budget is pinned by readers. Likewise, each open stream may overdraw the budget
     // a little, and only its end returns that.
@@ -129,27 +124,6 @@ fn stay_alive(measurement: Measurement) {
     }
     if verdict == Verdict::RefuseAndClose {
         force_relief(measurement.limit, &POOLS.connections, &mut correction());
-    }
-}
-
-/// Whether slow readers must end. They go before any call is refused or any connection is closed, which would free
-/// none of what they pin. A large transaction can exceed the store's budget too, so the process must be short as well.
-fn readers_pin_too_much(limit: usize, used: usize, pinned: usize) -> bool {
-    pinned > limit / EDGE_DIVISOR && used + CODE_BYTES > limit / 4 * 3
-}
-
-fn reader_age_min(limit: usize, used: usize) -> Duration {
-    if is_nearly_exhausted(limit, used) { URGENT_READER_AGE_MIN } else { SLOW_READER_AGE_MIN }
-}
-
-fn evict_slow_readers(age_min: Duration) {
-    let readers = POOLS.budget().slow_readers().evict_oldest(age_min);
-    if readers > 0 {
-        log::warn!(
-            readers;
-            "ended the oldest slow reads, because the old data that they pin takes too much memory; \
-             check for clients that read slowly or list too often, or raise the memory limit"
-        );
     }
 }
 
@@ -237,18 +211,6 @@ mod tests {
 
         pools.charge_leases(&mut pools.connections.charge(0), pools.leases_max());
         assert_eq!(corrections(), [0, 33, 33]);
-    }
-
-    #[test]
-    fn slow_readers_end_only_if_they_pin_much_and_memory_is_short() {
-        let verdict = |used: usize, pinned: usize| readers_pin_too_much(256 << 20, used << 20, pinned << 20);
-        assert_eq!([verdict(177, 9), verdict(176, 40), verdict(230, 8)], [true, false, false]);
-    }
-
-    #[test]
-    fn slow_readers_lose_their_grace_before_calls_are_refused() {
-        let ages = [224, 225].map(|used: usize| reader_age_min(256 << 20, used << 20).as_millis());
-        assert_eq!(ages, [2000, 100]);
     }
 
     #[test]

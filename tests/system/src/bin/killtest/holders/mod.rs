@@ -7,6 +7,7 @@
 mod audit;
 mod burst;
 mod fan_out;
+mod fast_writer;
 mod groups;
 mod large_reads;
 mod multiplexed;
@@ -94,6 +95,8 @@ enum Load {
     TxnBurst,
     LargeReads,
     UnreadValues,
+    UnreadSwaps,
+    Hashes,
 }
 
 impl Load {
@@ -105,7 +108,8 @@ impl Load {
         Load::Groups(groups)
     }
 
-    /// A small member would refuse some loads before they could fill the proxy. Leases fill a large one slowly.
+    /// A small member would refuse some loads before they could fill the proxy. Leases fill a large one slowly, and
+    /// so does the writer of a debug build.
     fn member_limit(&self, limit_bytes: u64) -> u64 {
         match self {
             Load::ProxyGets
@@ -113,7 +117,7 @@ impl Load {
             | Load::ProxyTokens
             | Load::ProxyPause
             | Load::ProxyReplacements => 8 * limit_bytes,
-            Load::ImplicitLeases => limit_bytes / 2,
+            Load::ImplicitLeases | Load::UnreadSwaps | Load::Hashes => limit_bytes / 2,
             _ => limit_bytes,
         }
     }
@@ -148,6 +152,8 @@ impl Load {
             Load::GatewayCampaigns => "campaigns with large values through the gateway",
             Load::LargeReads => "a long series of large gets, and many streams of ranges",
             Load::UnreadValues => "thousands of unread responses with a large value",
+            Load::UnreadSwaps => "unread previous values of short puts",
+            Load::Hashes => "overlapping hashes beside a writer",
             Load::TxnBurst => "bursts of transactions with many gets",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
@@ -192,6 +198,8 @@ impl Load {
                 Load::GatewayCampaigns => relayed::campaign_through_gateway(target, args.memory_mib).await,
                 Load::LargeReads => large_reads::repeat(target, args.memory_mib).await,
                 Load::UnreadValues => burst::leave_values_unread(target, args.memory_mib).await,
+                Load::UnreadSwaps => fast_writer::leave_swaps_unread(target, args.memory_mib).await,
+                Load::Hashes => fast_writer::hash_often(target, args.memory_mib).await,
                 Load::TxnBurst => burst::read_in_transactions(target, args.memory_mib).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
@@ -250,6 +258,8 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::TxnBurst,
         Load::LargeReads,
         Load::UnreadValues,
+        Load::UnreadSwaps,
+        Load::Hashes,
     ]);
 
     let mut failures = 0;

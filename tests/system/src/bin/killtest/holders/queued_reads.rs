@@ -47,7 +47,7 @@ pub(super) async fn pin_while_queued(target: &Target, memory_mib: u64) -> Result
     serve(writer).await
 }
 
-async fn create_listed_keys(writer: &mut Client) -> Result<()> {
+pub(super) async fn create_listed_keys(writer: &mut Client) -> Result<()> {
     for first in (0..LISTED_KEYS).step_by(KEYS_PER_TXN) {
         let puts = (first..first + KEYS_PER_TXN).map(|number| empty_put(format!("a{number}")));
         let txn = TxnRequest { success: puts.collect(), ..Default::default() };
@@ -81,7 +81,7 @@ async fn list(mut reader: Client, also_writes: bool) {
 }
 
 /// Returns the last revision.
-async fn overwrite(writer: &mut Client) -> Result<i64> {
+pub(super) async fn overwrite(writer: &mut Client) -> Result<i64> {
     let value = Bytes::from(vec![0; VALUE_BYTES]);
     let mut revision = 0;
     for number in 0..PUTS_PER_STEP {

@@ -70,6 +70,10 @@ const DEFERRED_BYTES_MAX: usize = 4 << 20;
 
 /// The most changes whose previous pairs are loaded together. Looking them up takes a few milliseconds.
 const PREVIOUS_LOADS_MAX: usize = 1024;
+/// The pages of previous pairs that all streams together may be waiting for. Each takes half a KiB meanwhile.
+const LOADING_PAGES_MAX: usize = 4096;
+/// A stream that needs at most this many previous pairs takes no turn, so it never waits for the long loads of others.
+const FREE_LOADS_MAX: usize = 4;
 
 /// While more streams than this catch up, their rounds run on the blocking pool. Even a short round can take a
 /// millisecond, and every other call of its thread would wait for one round of each stream.
@@ -95,6 +99,8 @@ pub struct Hub {
     catching_up: Arc<()>,
     /// Previous pairs, by the change that replaced them.
     previous: Arc<SharedPairs>,
+    /// Counts the pages of previous pairs that streams are loading.
+    loading_pages: Arc<Pool>,
     observed: ObservedValues,
 }
 
@@ -118,6 +124,7 @@ impl Hub {
             open_streams: AtomicUsize::new(0),
             catching_up: Arc::default(),
             previous: Arc::default(),
+            loading_pages: Pool::new(LOADING_PAGES_MAX),
             observed,
         })
     }
@@ -264,20 +271,26 @@ impl Hub {
         stream
     }
 
-    /// Loads the previous pairs that these deliveries need concurrently. [`Hub::encode`] would load one at a time.
-    pub async fn load_previous(&self, deliveries: &[Delivery], root: &Root) -> Result<(), StoreError> {
-        if !root.view().may_be_cold() {
+    /// Loads the previous pairs that these deliveries need concurrently. [`Hub::encode_latest`] would load one at a
+    /// time. Streams with many pairs take turns, and none pins a root while it waits.
+    pub async fn prefetch_previous(&self, deliveries: &[Delivery]) -> Result<(), StoreError> {
+        if !self.reader.root().view().may_be_cold() {
             return Ok(());
         }
 
-        let mut pending: Vec<&Change> = Vec::new();
-        for delivery in deliveries {
-            if let Delivery { prev_kv: true, payload: Payload::Changes { changes, .. }, .. } = delivery {
-                pending.extend(changes.iter().take(PREVIOUS_LOADS_MAX - pending.len()));
-            }
-        }
+        let changes = || {
+            let wanted = deliveries.iter().filter_map(|delivery| match delivery {
+                Delivery { prev_kv: true, payload: Payload::Changes { changes, .. }, .. } => Some(changes),
+                _ => None,
+            });
+            wanted.flat_map(|changes| changes.iter()).take(PREVIOUS_LOADS_MAX)
+        };
+        let pages = changes().count().min(self.loading_pages.turn_bytes_max());
+        let _turn = if pages > FREE_LOADS_MAX { Some(self.loading_pages.reserve(pages).await) } else { None };
 
+        let mut pending: Vec<&Change> = changes().collect();
         let find = |misses: &mut Misses| {
+            let root = self.reader.root();
             let view = root.view().nonblocking();
             let load = |change: &Change| {
                 event::previous(&view, change.as_ref())?.map_or(Ok(()), |meta| view.load_pair(meta.modified))
@@ -287,22 +300,46 @@ impl Hub {
         Misses::default().load(self.runtime, find).await
     }
 
-    /// Like [`Encoder::delivery_within`], with the size that a stalled stream may keep. Never blocks the thread.
+    /// The former name of [`Hub::prefetch_previous`], which needs no root.
+    #[deprecated(note = "use `Hub::prefetch_previous`")]
+    pub async fn load_previous(&self, deliveries: &[Delivery], _root: &Root) -> Result<(), StoreError> {
+        self.prefetch_previous(deliveries).await
+    }
+
+    /// Like [`Encoder::delivery_within`] on the latest root, with the size that a stalled stream may keep. Never
+    /// blocks the thread, and pins no root while it waits.
+    pub async fn encode_latest(
+        &self,
+        encoder: &Encoder,
+        delivery: &Delivery,
+    ) -> Result<Option<Vec<Pieces>>, StoreError> {
+        let reader = self.reader.clone();
+        self.encode_from(encoder, delivery, move || reader.root()).await
+    }
+
+    /// Like [`Hub::encode_latest`], on the caller's root.
     pub async fn encode(
         &self,
         encoder: &Encoder,
         delivery: &Delivery,
         root: &Root,
     ) -> Result<Option<Vec<Pieces>>, StoreError> {
-        let (encoder, delivery, pool) = (encoder.clone(), delivery.clone(), Arc::clone(&self.pool));
+        let root = root.clone();
+        self.encode_from(encoder, delivery, move || root.clone()).await
+    }
+
+    async fn encode_from(
+        &self,
+        encoder: &Encoder,
+        delivery: &Delivery,
+        root: impl Fn() -> Root + Send + Sync + 'static,
+    ) -> Result<Option<Vec<Pieces>>, StoreError> {
+        let encoder = encoder.clone();
+        let delivery = delivery.clone();
+        let pool = Arc::clone(&self.pool);
         let encode =
             move |view: View<'_>| encoder.delivery_within(&delivery, view, allowance::stalled(&pool));
-        if let Some(responses) = cold::try_read(self.runtime, root, &encode).await {
-            return responses;
-        }
-
-        let root = root.clone();
-        read_blocking(self.runtime, move || encode(root.view())).await
+        Ok(self.read(move || Some(root()), true, encode).await?.flatten())
     }
 
     /// Runs the next step of a transfer, which yields up to `chunk_bytes`. Never blocks the thread. After an error,

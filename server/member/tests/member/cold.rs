@@ -297,7 +297,7 @@ fn a_watcher_that_waits_for_the_disk_delays_no_other_request() {
 
     let (encoder, root) = (stream.encoder(Default::default(), 0), handle.root());
     member.hold(pin!(hub.encode(&encoder, &deliveries[0], &root)));
-    member.overtake(hub.load_previous(&deliveries, &root)).unwrap();
+    member.overtake(hub.prefetch_previous(&deliveries)).unwrap();
     let Poll::Ready(responses) = poll(pin!(hub.encode(&encoder, &deliveries[0], &root))) else {
         panic!("the previous pair is not cached");
     };
@@ -321,6 +321,39 @@ fn a_paused_stream_keeps_no_old_root_for_its_round() {
     member.run(kv::compact(&handle, compaction)).unwrap();
     let kept_bytes = member.bytes_pinned_by(stream);
     assert!(kept_bytes < LARGE_VALUE_BYTES, "the stream has kept {kept_bytes} bytes");
+}
+
+#[test]
+fn streams_take_turns_to_load_many_previous_pairs_and_keep_no_old_root() {
+    const DELETED_KEYS: usize = 400;
+    let (mut member, handle) = Member::cold();
+    let hub = handle.hub();
+    let mut stream = hub.open();
+    let request = pb::WatchCreateRequest {
+        key: key(0).into(),
+        range_end: key(KEYS).into(),
+        prev_kv: true,
+        ..Default::default()
+    };
+    stream.create(&request).unwrap();
+    member.run(kv::delete_range(&handle, crate::messages::delete(&key(0), &key(DELETED_KEYS)))).unwrap();
+    let deliveries = member.run(poll_fn(|cx| stream.poll_deliveries(cx))).unwrap();
+    member.run(kv::put(&handle, put("large", &"v".repeat(LARGE_VALUE_BYTES)))).unwrap();
+
+    let mut prefetches = Vec::from_iter((0..20).map(|_| Box::pin(hub.prefetch_previous(&deliveries))));
+    let has_begun = prefetches.iter_mut().map(|prefetch| {
+        assert!(poll(prefetch.as_mut()).is_pending());
+        let loads = member.take_loads();
+        (!loads.is_empty()).then_some(loads)
+    });
+    let loads = Vec::from_iter(has_begun.flatten());
+    assert_eq!(loads.len(), 4096 / DELETED_KEYS);
+
+    let encoder = stream.encoder(Default::default(), 0);
+    let mut encoding = Box::pin(hub.encode_latest(&encoder, &deliveries[0]));
+    let _loads = member.hold(encoding.as_mut());
+    let kept_bytes = member.bytes_pinned_by((prefetches, encoding));
+    assert!(kept_bytes < LARGE_VALUE_BYTES, "the streams have kept {kept_bytes} bytes");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
-use trilith_engine::{Root, StoreError};
+use trilith_engine::StoreError;
 use trilith_member::core::Handle;
 use trilith_member::service::watch::refusal;
 use trilith_net::grpc::frame::HEADER_BYTES;
@@ -174,7 +174,7 @@ impl Watches {
         deliveries: &[Delivery],
         sender: &mut ResponseSender<'_>,
     ) -> Result<(usize, Vec<Pieces>), Status> {
-        let root = core.root();
+        let mut root = core.root();
         let mut limit = allowance::stalled(&sender.pool);
         if limit < CHUNK_BYTES_MAX {
             limit = limit.max(sender.open_window().await);
@@ -188,7 +188,13 @@ impl Watches {
                 Ok(responses) => responses,
                 // The responses that are already encoded go out first, instead of waiting for the disk.
                 Err(_) if count > 0 => None,
-                Err(_) => Box::pin(self.encode_cold(core, encoder, deliveries, &root)).await?,
+                Err(_) => {
+                    // Thousands of streams may wait for the disk, and nothing could evict their roots.
+                    drop(root);
+                    let responses = Box::pin(self.encode_cold(core, encoder, deliveries)).await?;
+                    root = core.root();
+                    responses
+                }
             };
             let Some(responses) = responses else { break };
 
@@ -218,11 +224,10 @@ impl Watches {
         core: &Handle,
         encoder: &Encoder,
         deliveries: &[Delivery],
-        root: &Root,
     ) -> Result<Option<Vec<Pieces>>, Status> {
         // An error is ignored here, because the encoding reads the same pages and reports it.
-        let _ = self.hub.load_previous(deliveries, root).await;
-        let encode = || async { Ok(self.hub.encode(encoder, &deliveries[0], &core.root()).await?) };
+        let _ = self.hub.prefetch_previous(deliveries).await;
+        let encode = || async { Ok(self.hub.encode_latest(encoder, &deliveries[0]).await?) };
         core.with_repair(encode).await.map_err(read_failed)
     }
 

@@ -92,10 +92,10 @@ impl Reader {
         Root(self.0.load_full())
     }
 
-    /// The memory of the store's cache and of its nodes, including those that only old roots hold.
+    /// The memory of the store's cache and of its nodes, including those that only old roots hold. Those may be
+    /// roots of a store that this one has replaced.
     pub fn memory_bytes(&self) -> usize {
-        let source = &self.0.load().source;
-        source.cached_bytes() + source.memory().bytes()
+        self.0.load().source.held_bytes()
     }
 }
 

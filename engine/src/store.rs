@@ -171,8 +171,7 @@ impl Store {
     /// Like [`Store::publish_to`], for a store whose file has replaced that of `old` on the same disk.
     pub fn take_over_from(&mut self, old: &Store) {
         self.publish_to(&old.reader());
-        let earlier = old.checkpoints.replaced_files.iter().filter(|file| file.strong_count() > 0).cloned();
-        self.checkpoints.replaced_files = earlier.chain([Arc::downgrade(&old.state.source)]).collect();
+        self.state.source.replace(&old.state.source);
     }
 
     /// The writer's own state, published or not.

@@ -71,6 +71,8 @@ pub(crate) struct Source {
     /// The dictionaries by number. Roots keep theirs alive, so a number keeps its meaning while any root can use it.
     dictionaries: ArcSwap<[Weak<Dictionary>; DICTIONARIES_MAX as usize + 1]>,
     memory: Memory,
+    /// The files that this one has replaced. Each keeps its disk space and its memory until its last root ends.
+    replaced: ArcSwap<Vec<Weak<Source>>>,
     damage_log: DamageLog,
     /// See [`Source::replace_meta_before_writing`].
     pending_meta: Mutex<Option<(u64, Vec<u8>)>>,
@@ -106,6 +108,7 @@ impl Source {
             compress: options.compress,
             dictionaries: ArcSwap::default(),
             memory,
+            replaced: ArcSwap::default(),
             damage_log: DamageLog::default(),
             pending_meta: Mutex::default(),
             #[cfg(test)]
@@ -172,6 +175,25 @@ impl Source {
 
     pub(crate) fn cached_bytes(&self) -> usize {
         self.cache.bytes()
+    }
+
+    /// Records that this file takes the place of `old`.
+    pub(crate) fn replace(&self, old: &Arc<Source>) {
+        let mut replaced = Vec::clone(&old.replaced.load());
+        replaced.retain(|file| file.strong_count() > 0);
+        replaced.push(Arc::downgrade(old));
+        self.replaced.store(Arc::new(replaced));
+    }
+
+    pub(crate) fn is_replaced_file_pinned(&self) -> bool {
+        self.replaced.load().iter().any(|file| file.strong_count() > 0)
+    }
+
+    /// The memory of the caches and nodes of this file, and of the replaced files that old roots still hold.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let bytes = |file: &Source| file.cached_bytes() + file.memory.bytes();
+        let replaced = self.replaced.load();
+        bytes(self) + replaced.iter().filter_map(Weak::upgrade).map(|file| bytes(&file)).sum::<usize>()
     }
 
     pub(crate) fn scratch_bytes(&self) -> usize {

@@ -8,7 +8,7 @@
 
 use std::collections::HashMap;
 use std::mem::{replace, take};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use crate::checkpoint::index_delta::PendingDelta;
 use crate::checkpoint::reclaim::Reclaimer;
@@ -16,7 +16,6 @@ use crate::checkpoint::rewrite::Rewrite;
 use crate::checkpoint::{CheckpointDone, CheckpointJob, Durable};
 use crate::error::StoreError;
 use crate::file::access::Generation;
-use crate::file::source::Source;
 use crate::file::space::Space;
 use crate::page::PAGE;
 use crate::page::extent::Extent;
@@ -82,8 +81,6 @@ pub(crate) struct Checkpoints {
     pub(super) garbage: Garbage,
     pub(super) pending_delta: PendingDelta,
     reclaimer: Reclaimer,
-    /// The files of the stores that this one has replaced. Each keeps its disk space until its last root ends.
-    pub(super) replaced_files: Vec<Weak<Source>>,
     pub(crate) rewrite: Rewrite,
     /// Whether the trees use pages that a fork has written and no checkpoint has yet.
     pub(crate) has_spilled: bool,
@@ -101,7 +98,6 @@ impl Checkpoints {
             garbage,
             pending_delta: PendingDelta::default(),
             reclaimer: Reclaimer::default(),
-            replaced_files: Vec::new(),
             rewrite: Rewrite::default(),
             has_spilled: false,
         }
@@ -140,10 +136,6 @@ impl Checkpoints {
 
     pub(super) fn pinned_bytes(&self) -> u64 {
         self.reclaimer.pinned_pages() * PAGE as u64
-    }
-
-    pub(super) fn is_replaced_file_pinned(&self) -> bool {
-        self.replaced_files.iter().any(|file| file.strong_count() > 0)
     }
 
     pub(super) fn space(&self) -> &Space {
@@ -213,7 +205,7 @@ impl Checkpoints {
         let running = Running { kind, batch: state.batch, memory };
         let mut space = self.lend_space(SpaceOwner::Checkpoint(running), &state.generation);
 
-        let is_pinned = self.pinned_bytes() > 0 || self.is_replaced_file_pinned();
+        let is_pinned = self.pinned_bytes() > 0 || state.source.is_replaced_file_pinned();
         self.pinned_attempts = if is_pinned { self.pinned_attempts.saturating_add(1) } else { 0 };
 
         let rewrites = self.rewrite.begin();

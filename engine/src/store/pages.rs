@@ -34,7 +34,7 @@ impl Store {
 
     /// Whether old roots keep the file of a store that this one has replaced. See [`Store::take_over_from`].
     pub fn is_replaced_file_pinned(&self) -> bool {
-        self.checkpoints.is_replaced_file_pinned()
+        self.state.source.is_replaced_file_pinned()
     }
 
     pub(super) fn replaced_bytes_max(&self) -> u64 {

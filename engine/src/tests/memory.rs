@@ -144,3 +144,19 @@ fn the_end_of_an_old_root_does_not_hide_the_writes_since_a_checkpoint_began() {
     store.publish();
     assert_eq!(store.memory_since_checkpoint().map(|bytes| bytes / value.len()), Some(1));
 }
+
+#[test]
+fn memory_that_a_root_of_a_replaced_store_holds_is_counted() {
+    let mut old = Store::open(sim_options(&SimDisk::new())).unwrap();
+    old.insert(TreeId::Meta, b"pinned", &[1; 500 * KIB]).unwrap();
+    old.publish();
+    let reader = old.reader();
+    let root = reader.root();
+
+    let mut new = Store::open(sim_options(&SimDisk::new())).unwrap();
+    new.take_over_from(&old);
+    drop(old);
+    assert!(reader.memory_bytes() > 500 * KIB);
+    drop(root);
+    assert!(reader.memory_bytes() < 100 * KIB);
+}

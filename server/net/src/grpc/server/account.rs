@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -348,8 +348,7 @@ impl Account {
     }
 
     /// Runs work that queues in the connection's name.
-    pub(super) async fn in_turn<F: Future>(&self, work: F) -> F::Output {
-        let mut work = pin!(work);
+    pub(super) async fn in_turn<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
         poll_fn(|cx| Scope::new(self.id).enter(|| work.as_mut().poll(cx))).await
     }
 }

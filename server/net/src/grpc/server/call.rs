@@ -183,26 +183,28 @@ async fn send_parts(
 
     // Until the first part is ready, nothing is sent, and a failure is an ordinary status.
     let waiter = execution.waiter();
-    let first = pin!(async {
-        let _permit;
-        // What was reserved before the response was measured is too little for a very large value.
-        let (mut large, memory) = match execution.memory.filter(|_| part_bytes <= LONG_READ_BYTES) {
-            Some(reserved) => *reserved,
-            None => {
-                // As one of the responses, the position could be what the wait is for.
-                let _position = account.calls.charge(position_bytes);
-                // Only a few lists of a connection at a time begin the wait that can time out.
-                _permit = account.long_reads.acquire().await.ok();
-                let bytes = part_bytes.max(LONG_READ_BYTES.min(message_bytes as usize));
-                LargeResponse::begin(Rc::clone(&account), bytes, waiter).await?
-            }
-        };
-        large.charge_position(position_bytes);
-        outgoing.borrow_mut().large = Some(Rc::new(large));
-        Ok((next_part(&account, parts).await?, memory))
-    });
-    let first = pin!(crate::overload::unless_root_is_costly(account.responses.budget(), first));
-    let first = run_cancelable(first, &mut deadline, poll_gone).await;
+    let first = {
+        let first = pin!(async {
+            let _permit;
+            // What was reserved before the response was measured is too little for a very large value.
+            let (mut large, memory) = match execution.memory.filter(|_| part_bytes <= LONG_READ_BYTES) {
+                Some(reserved) => *reserved,
+                None => {
+                    // As one of the responses, the position could be what the wait is for.
+                    let _position = account.calls.charge(position_bytes);
+                    // Only a few lists of a connection at a time begin the wait that can time out.
+                    _permit = account.long_reads.acquire().await.ok();
+                    let bytes = part_bytes.max(LONG_READ_BYTES.min(message_bytes as usize));
+                    LargeResponse::begin(Rc::clone(&account), bytes, waiter).await?
+                }
+            };
+            large.charge_position(position_bytes);
+            outgoing.borrow_mut().large = Some(Rc::new(large));
+            Ok((next_part(&account, parts).await?, memory))
+        });
+        let first = pin!(crate::overload::unless_root_is_costly(account.responses.budget(), first));
+        run_cancelable(first, &mut deadline, poll_gone).await
+    };
     let ((mut part, mut rest), mut memory) = match first {
         Some(Ok(first)) => first,
         Some(Err(status)) => {
@@ -259,7 +261,7 @@ async fn next_part(
         }
         Ok((part, parts))
     });
-    account.in_turn(read).await
+    account.in_turn(pin!(read)).await
 }
 
 type Deadline = Option<Pin<Box<Sleep>>>;

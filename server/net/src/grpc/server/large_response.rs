@@ -101,11 +101,13 @@ impl LargeResponse {
         waiter: Waiter,
     ) -> Result<(LargeResponse, Reservation), Status> {
         let large = LargeResponse { waiter, ..LargeResponse::of_built(&account) };
-        let memory = async {
-            let _turn = account.drained().await;
-            large.reserve(bytes).await
+        let memory = {
+            let memory = pin!(async {
+                let _turn = account.drained().await;
+                large.reserve(bytes).await
+            });
+            if waiter == Waiter::Write { memory.await } else { overload::wait(memory).await? }
         };
-        let memory = if waiter == Waiter::Write { memory.await } else { overload::wait(memory).await? };
         Ok((large, memory))
     }
 
@@ -128,12 +130,12 @@ impl LargeResponse {
         // A turn in the budget's queue waits for only a part of so much, so several could exceed the budget at once.
         let budget = responses.budget();
         let fits = bytes <= budget.turn_bytes_max() || budget.used() + bytes <= budget.limit();
-        let overdraw = async {
-            let overdraft = budget.overdraft().reserve(bytes).await;
-            overload::until(|| !is_filled_by_responses(budget)).await;
-            overdraft
-        };
-        let reserve = async {
+        let reserve = pin!(async {
+            let overdraw = async {
+                let overdraft = budget.overdraft().reserve(bytes).await;
+                overload::until(|| !is_filled_by_responses(budget)).await;
+                overdraft
+            };
             tokio::select! {
                 biased;
                 memory = responses.reserve(bytes), if fits || !may_overdraw => memory,
@@ -142,20 +144,20 @@ impl LargeResponse {
                     responses.charge(bytes)
                 }
             }
-        };
+        });
         self.account.in_turn(reserve).await
     }
 
     /// Waits until only the last chunk is left in h2, and until there is memory for another.
     pub(super) async fn next_chunk(&self, bytes: usize) -> Result<Reservation, Evicted> {
-        self.unless_evicted(async {
+        self.unless_evicted(pin!(async {
             let mut written = pin!(self.backlog.until(|held| held <= self.last_chunk_bytes.get()));
             if timeout(OVERDRAFT_STALL_MAX, written.as_mut()).await.is_err() {
                 self.overdraft.take();
                 written.await;
             }
             self.reserve(bytes).await
-        })
+        }))
         .await
     }
 

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
@@ -431,11 +431,12 @@ impl RequestReceiver {
             // several parts.
             let mut bytes = gzip::stated_bytes(&message).min(limit);
             loop {
-                let memory = overload::wait(account.in_turn(account.calls.reserve(COPIES * bytes))).await?;
+                let memory =
+                    overload::wait(account.in_turn(pin!(account.calls.reserve(COPIES * bytes)))).await?;
                 let message = message.clone();
                 // The job owns the memory, because it outlasts a canceled call.
                 let job = move || Ok((gzip::inflate(&message, bytes)?, memory));
-                match account.in_turn(blocking::compute(&Tokio, job)).await? {
+                match account.in_turn(pin!(blocking::compute(&Tokio, job))).await? {
                     (Some(plain), mut memory) => {
                         memory.resize(COPIES * plain.len());
                         return Ok((plain, memory));

@@ -148,9 +148,10 @@ impl Execution {
             }
 
             let waiter = self.waiter();
-            let waiting = self.wait(account, &mut permit);
+            // Each function that took this future by value would store it again, in each of thousands of calls.
+            let waiting = Box::pin(self.wait(account, &mut permit));
             let waited = match is_new {
-                true => Box::pin(waiting).await,
+                true => waiting.await,
                 // The handler may hold a root, and notices no eviction while it is not polled.
                 false => Box::pin(overload::unless_root_is_costly(account.responses.budget(), waiting)).await,
             };
@@ -312,6 +313,19 @@ mod tests {
         assert!(timeout(Duration::from_secs(60), call.as_mut()).await.is_err());
         assert_eq!(budget.slow_readers().evict_oldest(Duration::ZERO), 1);
         assert_eq!(call.await, Err(RESPONSE_DROPPED));
+    }
+
+    #[test]
+    fn a_call_that_waits_for_memory_keeps_little_beyond_its_charge() {
+        let pools = Pools::new(256 << 20);
+        let account = Account::new(&pools, None);
+        let mut execution = Execution::new(&account);
+        let mut permit = None;
+
+        let waiting = Box::pin(execution.wait(&account, &mut permit));
+        let bytes =
+            size_of_val(&*waiting) + size_of_val(&overload::unless_root_is_costly(pools.budget(), waiting));
+        assert!(bytes <= 1536, "the wait takes {bytes} bytes");
     }
 
     #[test]

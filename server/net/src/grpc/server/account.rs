@@ -320,9 +320,16 @@ impl Account {
 
     /// Whether a read may build its response now. Each connection may have one however short memory is, so the
     /// responses of all have a limit too. One connection exceeds its share long before it could reach that.
+    ///
+    /// A response that meets a full socket moves to the connection's buffers, which are lasting memory. So reads also
+    /// wait while that is exhausted, which lasts until some connections are closed.
     pub(super) fn has_room_for_response(&self) -> bool {
         let all_responses = self.responses.budget().small_responses();
-        !self.responses.is_over() && all_responses.used() <= all_responses.limit()
+        let lasting = self.lasting.pool();
+        !self.responses.is_over()
+            && all_responses.used() <= all_responses.limit()
+            && lasting.headroom() > 0
+            && !lasting::is_critical(lasting)
     }
 
     /// Waits until there is room for a response. The next waiter goes on when the result is dropped, so that
@@ -379,6 +386,21 @@ mod tests {
         let (waited, ()) = tokio::join!(biased; account.drained_unless_stalled(), read_once);
         assert_eq!(waited, Err(trilith_rpc::status::TOO_MANY_REQUESTS));
         assert_eq!(start.elapsed().as_secs(), 20);
+    }
+
+    #[test]
+    fn reads_wait_while_no_memory_is_left_for_the_buffers_of_full_sockets() {
+        let pools = Pools::new(256 << 20);
+        let account = Account::new(&pools, None);
+        let mut others = pools.connections.charge(pools.connections.limit());
+        assert!(account.has_room_for_response());
+
+        lasting::set_critical(&pools.connections, true);
+        assert!(!account.has_room_for_response());
+        lasting::set_critical(&pools.connections, false);
+
+        others.resize(others.bytes() + pools.connections.headroom());
+        assert!(!account.has_room_for_response());
     }
 
     #[test]

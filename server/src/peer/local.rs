@@ -56,9 +56,11 @@ impl Sink for Handle {
     }
 
     fn hash_kv(&self, revision: i64) -> BoxFuture<Result<HashKvResponse, Status>> {
-        let root = self.root();
-        let header = Some(self.header(root.view().revision(), root.applied().1));
-        Box::pin(blocking::run(&Tokio, move || {
+        let handle = self.clone();
+        // A scan ends with its caller, so the checks that a leader has given up on do not pile up.
+        Box::pin(blocking::scan(&Tokio, move || {
+            let root = handle.root();
+            let header = Some(handle.header(root.view().revision(), root.applied().1));
             let (hash, compact_revision, hash_revision) = root.view().scanning().hash_kv(revision)?;
             Ok(HashKvResponse { header, hash, compact_revision, hash_revision })
         }))

@@ -9,7 +9,7 @@ use std::os::fd::BorrowedFd;
 use std::pin::pin;
 
 use tokio::sync::oneshot;
-use trilith_engine::{Miss, Root, StoreError, View};
+use trilith_engine::{Miss, Reader, Root, StoreError, View};
 use trilith_rpc::activity::{self, Phase};
 use trilith_rpc::runtime::{MissedPage, PageLoad, Runtime};
 use trilith_rpc::status::Status;
@@ -154,6 +154,18 @@ pub async fn read<T: Send + 'static, E: ReadFailure + Into<Status>>(
         return Ok(output);
     }
     blocking::read(runtime, move || read(root.view().scanning()).map_err(E::into)).await
+}
+
+/// Like [`read`], on whichever root is the latest for each attempt. So it pins none while it waits for a page.
+pub async fn read_latest<T: Send + 'static, E: ReadFailure + Into<Status>>(
+    runtime: &dyn Runtime,
+    reader: Reader,
+    read: impl Fn(View<'_>) -> Result<T, E> + Send + Sync + 'static,
+) -> Result<T, Status> {
+    if let Some(result) = retry(runtime, || read(reader.root().view().nonblocking())).await {
+        return result.map_err(E::into);
+    }
+    blocking::read(runtime, move || read(reader.root().view().scanning()).map_err(E::into)).await
 }
 
 /// The pages that independent reads have missed, to be loaded concurrently before the reads are needed.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trilith_engine::TreeId;
+use trilith_engine::{TreeId, View};
 use trilith_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
@@ -81,9 +81,9 @@ pub async fn keep_alive(handle: &Handle, request: LeaseKeepAliveRequest) -> Resu
     let header = header(handle);
     handle.require_user()?;
     if handle.auth_enabled() {
-        let root = handle.root();
-        let guard = handle.guard(&root)?;
-        cold::read(handle.runtime(), root, move |view| guard.write_attached(view, request.id)).await?;
+        let guard = handle.guard(&handle.root())?;
+        let check = move |view: View<'_>| guard.write_attached(view, request.id);
+        cold::read_latest(handle.runtime(), handle.reader(), check).await?;
     }
 
     let ttl = handle.keep_alive(request.id).await?;

@@ -162,7 +162,7 @@ impl ResponseQueue {
 
     pub(crate) fn push_deferred(&mut self, responder: Responder, deferred: Box<Deferred>, root: Root) {
         // Before it deferred the response, the writer may have built as much of it as the budget allows.
-        self.bytes_in_step += Budget::UNCHUNKED.left();
+        self.bytes_in_step += self.budget().left();
         self.queue.push((responder, Ok(CoreResponse::Deferred(deferred, root))));
     }
 

@@ -36,10 +36,10 @@ impl PinnedMemory {
             return;
         }
 
-        // Calls may take the rest of their budget at any time, so readers cannot have that.
-        let reserved = POOLS.budget().headroom().max(limit / WRITER_DIVISOR);
+        // Readers that pin little are unlikely to be the cause of a shortage, so they stay longer.
+        let margin = pinned.min(limit / WRITER_DIVISOR);
         let used = to_usize(system::unreclaimable().unwrap_or(0));
-        if is_nearly_exhausted(limit, used + reserved) {
+        if is_nearly_exhausted(limit, used + margin) {
             evict(Duration::ZERO);
         }
     }

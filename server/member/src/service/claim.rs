@@ -107,16 +107,26 @@ fn oldest(name: &[u8]) -> RangeRequest {
 
 /// Reads a range and decodes the response, which is expected to be small.
 async fn read(handle: &Handle, request: RangeRequest) -> Result<RangeResponse, Status> {
-    let parts = match kv::range(handle, request).await? {
-        Body::Whole(response) => return decode(&response),
-        Body::Parts(parts) => parts,
+    let body = kv::range(handle, request.clone()).await?;
+    let bytes = match &body {
+        Body::Parts(parts) if parts.message_len() > Budget::UNCHUNKED.left() as u64 => parts.message_len(),
+        _ => return decode_body(handle, body).await,
     };
 
     // A long read has memory only for a usual response. Larger ones take turns, and are charged when they are sent.
-    let bytes = parts.message_len() as usize;
-    let is_covered = bytes <= Budget::UNCHUNKED.left();
-    let _turn = if is_covered { None } else { Some(handle.pools().budget().claims().reserve(bytes).await) };
-    decode(&blocking::read(handle.runtime(), move || Body::Parts(parts).into_whole()).await?)
+    // The body pins a root, so the range is read again after the wait. The member's state is recent enough by then.
+    drop(body);
+    let _turn = handle.pools().budget().claims().reserve(bytes as usize).await;
+    let body = kv::range(handle, RangeRequest { serializable: true, ..request }).await?;
+    decode_body(handle, body).await
+}
+
+/// Decodes a response. One in parts is read from the store first.
+async fn decode_body<M: Message + Default>(handle: &Handle, body: Body) -> Result<M, Status> {
+    match body {
+        Body::Whole(response) => decode(&response),
+        parts => decode(&blocking::read(handle.runtime(), move || parts.into_whole()).await?),
+    }
 }
 
 /// Executes `success` if the key has this create revision (0: it does not exist), otherwise `failure`.
@@ -126,11 +136,8 @@ pub(super) async fn txn_if_created_at(
     revision: i64,
     [success, failure]: [Vec<Op>; 2],
 ) -> Result<TxnResponse, Status> {
-    match kv::txn(handle, if_created_at(key, revision, [success, failure])).await? {
-        Body::Whole(response) => decode(&response),
-        // The pairs are few, but the writer may have had no budget left for them.
-        parts => decode(&blocking::read(handle.runtime(), move || parts.into_whole()).await?),
-    }
+    // The pairs are few, but the writer may have had no budget left for them.
+    decode_body(handle, kv::txn(handle, if_created_at(key, revision, [success, failure])).await?).await
 }
 
 fn if_created_at(key: &Bytes, revision: i64, branches: [Vec<Op>; 2]) -> TxnRequest {

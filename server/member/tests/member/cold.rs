@@ -13,8 +13,9 @@ use trilith_disk::{AlignedBuf, File, Layer, Layered, ReadRequest, RealDisk};
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
 use trilith_member::maintenance::JobKind;
-use trilith_member::service::{kv, maintenance};
+use trilith_member::service::{election, kv, maintenance};
 use trilith_proto::etcdserverpb as pb;
+use trilith_proto::v3electionpb::LeaderRequest;
 use trilith_rpc::response::Response;
 use trilith_rpc::runtime::{Inline, PageLoad, Runtime, Task};
 use trilith_rpc::scope::Scope;
@@ -367,6 +368,25 @@ fn reads_that_wait_for_the_disk_keep_no_old_root() {
 
     let kept_bytes = member.bytes_pinned_by((get, transaction));
     assert!(kept_bytes < LARGE_VALUE_BYTES, "the reads have kept {kept_bytes} bytes");
+}
+
+#[test]
+fn a_call_for_a_large_leader_keeps_no_old_root_while_it_waits_for_its_turn() {
+    let (mut member, handle) = Member::cold();
+    member.run(kv::put(&handle, put("election/1", &"v".repeat(LARGE_VALUE_BYTES + 1)))).unwrap();
+    let request = LeaderRequest { name: "election".into() };
+    member.run(election::leader(&handle, request.clone())).unwrap();
+
+    let claims = handle.pools().budget().claims();
+    let _others = claims.charge(claims.limit());
+    let mut call = Box::pin(election::leader(&handle, request));
+    for _ in 0..5 {
+        assert!(poll(call.as_mut()).is_pending());
+        member.step();
+    }
+
+    let kept_bytes = member.bytes_pinned_by(call);
+    assert!(kept_bytes < LARGE_VALUE_BYTES, "the call has kept {kept_bytes} bytes");
 }
 
 #[test]

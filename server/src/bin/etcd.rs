@@ -11,7 +11,7 @@
 //!
 //! mimalloc also keeps blocks of up to 512 KiB in pages of 4 MiB, for each thread and size. Under many large requests,
 //! that doubled the resident set. So close to a small memory limit, each large block is mapped by itself, at the cost
-//! of page faults, and memory is returned more often.
+//! of page faults. Close to any limit, memory is measured and returned more often.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
@@ -40,10 +40,12 @@ const PURGE_DELAY_OPTION: c_int = 15;
 const PURGE_DELAY_MS: c_long = 86_400_000;
 /// How often that thread returns memory.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
-/// How many times as often it does so while memory is tight.
-const TIGHT_PURGES: u32 = 50;
-/// Under a small limit, the process checks this often between two purges whether memory has become tight.
-const TIGHTNESS_CHECKS: u32 = 10;
+/// How many times as often it does so close to the memory limit.
+const FREQUENT_PURGES: u32 = 50;
+/// The process checks this often between two purges whether it has come close to its limit.
+const CHECKS_PER_PURGE: u32 = 10;
+/// No burst takes this much memory between two purges, so a process that has it left needs no checks.
+const AMPLE_HEADROOM_BYTES: u64 = 4 << 30;
 /// The smallest block that is mapped by itself while memory is tight.
 const LARGE_BLOCK_BYTES: usize = 64 << 10;
 /// mimalloc maps a block by itself if its alignment exceeds `MI_PAGE_MAX_OVERALLOC_ALIGN`, and unmaps it when it is
@@ -133,16 +135,17 @@ fn manage_memory() {
             IS_TIGHT.store(is_tight, Ordering::Relaxed);
         }
 
-        let purges = if IS_TIGHT.load(Ordering::Relaxed) { TIGHT_PURGES } else { 1 };
+        let is_hurried = needs_frequent_purges(limit);
+        let purges = if is_hurried { FREQUENT_PURGES } else { 1 };
         for _ in 0..purges {
             // Right after a purge, free memory does not count as used.
             if let Some(limit) = limit {
                 memory::follow(limit);
             }
-            if purges == 1 {
-                sleep_unless_tight(limit);
-            } else {
+            if is_hurried {
                 std::thread::sleep(PURGE_INTERVAL / purges);
+            } else {
+                sleep_unless_near_limit(limit);
             }
             // SAFETY: any thread may call it at any time.
             unsafe { mi_collect(true) };
@@ -154,13 +157,21 @@ fn measure_tightness(limit: Option<u64>) -> Option<bool> {
     Some(memory::is_tight(memory::resident()?, limit?))
 }
 
-/// Waits for the next purge, or until memory is tight. A burst can cross a small limit between two purges.
-fn sleep_unless_tight(limit: Option<u64>) {
-    let can_become_tight = limit.is_some_and(|limit| memory::is_tight(limit, limit));
-    let checks = if can_become_tight { TIGHTNESS_CHECKS } else { 1 };
-    for _ in 0..checks {
-        std::thread::sleep(PURGE_INTERVAL / checks);
-        if can_become_tight && measure_tightness(limit) == Some(true) {
+/// Whether the process is close to its limit, however large that is.
+fn needs_frequent_purges(limit: Option<u64>) -> bool {
+    measure_tightness(limit) == Some(true)
+        || limit.and_then(memory::headroom).is_some_and(memory::is_near_limit)
+}
+
+/// Waits for the next purge, or until the process is close to its limit. A burst can cross that between two purges.
+fn sleep_unless_near_limit(limit: Option<u64>) {
+    if limit.and_then(memory::headroom).is_none_or(|bytes| bytes > AMPLE_HEADROOM_BYTES) {
+        return std::thread::sleep(PURGE_INTERVAL);
+    }
+
+    for _ in 0..CHECKS_PER_PURGE {
+        std::thread::sleep(PURGE_INTERVAL / CHECKS_PER_PURGE);
+        if needs_frequent_purges(limit) {
             return;
         }
     }

@@ -20,7 +20,7 @@ pub use pinned::PinnedMemory;
 pub(crate) use system::size_field;
 pub use system::{limit, resident};
 
-/// The memory that a burst of large requests can add to the resident set of a small process within a second.
+/// The memory that a burst of large requests can add to the resident set within a fraction of a second.
 const BURST_BYTES: u64 = 256 << 20;
 /// The largest limit that counts as tight. A larger process could exhaust `vm.max_map_count` if it mapped
 /// each large block by itself.
@@ -182,6 +182,16 @@ pub fn wants_huge_pages(_resident: u64, _limit: u64) -> bool {
 /// Whether a process of this size must not let the allocator trade memory for speed.
 pub fn is_tight(resident: u64, limit: u64) -> bool {
     limit <= TIGHT_LIMIT_MAX && limit.saturating_sub(resident) < BURST_BYTES
+}
+
+/// The memory that the process can still take before it reaches this limit. None if /proc does not tell.
+pub fn headroom(limit: u64) -> Option<u64> {
+    Some(limit.saturating_sub(system::unreclaimable()?))
+}
+
+/// Whether a burst could use up this [`headroom`] so soon that the process must measure its memory very often.
+pub fn is_near_limit(headroom: u64) -> bool {
+    headroom < BURST_BYTES
 }
 
 #[cfg(test)]

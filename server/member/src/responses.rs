@@ -4,7 +4,7 @@
 //! entries, and sends them afterwards. Those for an I/O thread go to its [`Mailbox`] as one batch.
 //!
 //! No client is charged for a response until its handler has taken it. So once the handlers fall behind, the writer
-//! builds only small responses, and leaves the others to them.
+//! builds only small responses, and leaves the others to them. It does the same while it is behind the log itself.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
@@ -122,6 +122,7 @@ pub(crate) struct ResponseQueue {
     sorted: Vec<(Arc<Mailbox>, Batch)>,
     bytes_in_step: usize,
     untaken: Arc<Pool>,
+    is_writer_behind: bool,
 }
 
 impl Default for ResponseQueue {
@@ -131,6 +132,7 @@ impl Default for ResponseQueue {
             sorted: Vec::new(),
             bytes_in_step: 0,
             untaken: Pool::new(UNTAKEN_BYTES_MAX),
+            is_writer_behind: false,
         }
     }
 }
@@ -138,10 +140,14 @@ impl Default for ResponseQueue {
 impl ResponseQueue {
     /// The largest response to a write that the writer may build now.
     pub(crate) fn budget(&self) -> Budget {
-        match self.untaken.used() < UNTAKEN_BYTES_MAX {
+        match self.untaken.used() < UNTAKEN_BYTES_MAX && !self.is_writer_behind {
             true => Budget::UNCHUNKED,
             false => Budget::of(SMALL_RESPONSE_BYTES_MAX),
         }
+    }
+
+    pub(crate) fn set_writer_behind(&mut self, is_behind: bool) {
+        self.is_writer_behind = is_behind;
     }
 
     pub(crate) fn begin_step(&mut self) {

@@ -236,3 +236,18 @@ fn a_put_leaves_a_large_previous_value_to_its_handler() {
     }
     assert_eq!(whole_responses, 9);
 }
+
+#[test]
+fn the_writer_builds_no_large_responses_while_it_is_behind_the_log() {
+    let mut node = node(|config| Config { raft_tail_bytes: 64 << 10, ..config });
+    node.put("large", &"v".repeat(10_000));
+    let handle = node.handle.clone();
+    let request = txn(vec![op_put("k", &"v".repeat(3000)), op_get("large")], vec![]);
+    let mut calls = Vec::from_iter((0..40).map(|_| Box::pin(kv::txn(&handle, request.clone()))));
+    assert!(calls.iter_mut().all(|call| node.poll(call.as_mut()).is_none()));
+
+    let is_whole = |body: &Body| matches!(body, Body::Whole(_));
+    let bodies = Vec::from_iter(calls.into_iter().map(|call| node.run(call).unwrap()));
+    assert!(!is_whole(&bodies[0]));
+    assert!(is_whole(&node.run(kv::txn(&handle, request)).unwrap()), "the writer has caught up");
+}

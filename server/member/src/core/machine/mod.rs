@@ -157,7 +157,7 @@ impl Core {
         {
             replica.node.read_index(context);
         }
-        if proposer.can_submit(replica) && !applier.is_paused_and_full(replica) {
+        if proposer.can_submit(replica) && !applier.is_too_far_behind(replica) {
             proposer.submit(replica)?;
             applier.send_responses(replica, proposer);
         }

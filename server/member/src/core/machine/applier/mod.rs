@@ -49,6 +49,8 @@ const MAX_RESPONSE_BYTES_PER_STEP: usize = 1 << 20;
 /// A step stops applying entries after this much work, which takes about 10 ms. That also bounds the memory that a
 /// step can dirty.
 const MAX_WORK_BYTES_PER_STEP: usize = 4 << 20;
+/// The waiting entries may take this many times the log's tail. That exceeds the writes that members have in flight.
+const QUEUED_TAILS_MAX: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Applier {
@@ -103,20 +105,24 @@ impl Applier {
             || self.awaited_room_bytes.is_some_and(|bytes| replica.is_making_room(bytes))
     }
 
-    /// Whether the entries that wait in a pause hold too much memory.
-    pub(super) fn is_paused_and_full(&self, replica: &Replica) -> bool {
-        self.queue.bytes() > replica.config.raft_tail_bytes
-            && (self.stall.is_active() || self.is_paused(replica))
+    /// Whether the waiting entries hold too much memory. An applier that is only slow may have more of them than a
+    /// paused one, so that a burst loses no message.
+    pub(super) fn is_too_far_behind(&self, replica: &Replica) -> bool {
+        let bytes = self.queue.bytes();
+        let tail_bytes = replica.config.raft_tail_bytes;
+        bytes > QUEUED_TAILS_MAX * tail_bytes
+            || (bytes > tail_bytes && (self.stall.is_active() || self.is_paused(replica)))
     }
 
-    /// Whether to drop a message because entries arrive faster than their pages, or than a checkpoint frees memory.
-    /// The leader sends them again. Forwarded proposals are lost, so only a leader that cannot apply drops them.
+    /// Whether to drop a message because entries arrive faster than they are applied, or than a checkpoint frees
+    /// memory. The leader sends them again. Forwarded proposals are lost, so only a leader that is far behind drops
+    /// them.
     pub(super) fn has_no_room_for(&self, replica: &mut Replica, message: &Message) -> bool {
         match message.r#type() {
             MessageType::MsgApp if !message.entries.is_empty() => {
-                self.is_queue_full(replica) || self.is_paused_and_full(replica) || replica.stalls_writes()
+                self.is_queue_full(replica) || self.is_too_far_behind(replica) || replica.stalls_writes()
             }
-            MessageType::MsgProp => self.is_paused_and_full(replica) && replica.is_leader(),
+            MessageType::MsgProp => self.is_too_far_behind(replica) && replica.is_leader(),
             _ => false,
         }
     }
@@ -141,6 +147,8 @@ impl Applier {
             feed.committed(&replica.raft_output.committed);
         }
         self.queue.append(&mut replica.raft_output.committed);
+        // Only this member builds its clients' responses, so they could keep it behind the others.
+        proposer.responses.set_writer_behind(self.queue.bytes() > replica.config.raft_tail_bytes);
 
         while !self.is_paused(replica)
             && self.release_entries(replica, proposer)

@@ -322,13 +322,14 @@ impl Account {
     /// responses of all have a limit too. One connection exceeds its share long before it could reach that.
     ///
     /// A response that meets a full socket moves to the connection's buffers, which are lasting memory. So reads also
-    /// wait while that is exhausted, which lasts until some connections are closed.
+    /// wait while that is exhausted, which lasts until some connections are closed. A sole call does not: it may
+    /// itself be charged there, and one response seldom fills a socket.
     pub(super) fn has_room_for_response(&self) -> bool {
         let all_responses = self.responses.budget().small_responses();
         let lasting = self.lasting.pool();
         !self.responses.is_over()
             && all_responses.used() <= all_responses.limit()
-            && lasting.headroom() > 0
+            && (lasting.headroom() > 0 || !self.tables.has_several_calls())
             && !lasting::is_critical(lasting)
     }
 
@@ -392,6 +393,7 @@ mod tests {
     fn reads_wait_while_no_memory_is_left_for_the_buffers_of_full_sockets() {
         let pools = Pools::new(256 << 20);
         let account = Account::new(&pools, None);
+        let mut calls = vec![account.admit(0, false).unwrap(), account.admit(0, false).unwrap()];
         let mut others = pools.connections.charge(pools.connections.limit());
         assert!(account.has_room_for_response());
 
@@ -399,8 +401,10 @@ mod tests {
         assert!(!account.has_room_for_response());
         lasting::set_critical(&pools.connections, false);
 
-        others.resize(others.bytes() + pools.connections.headroom());
+        others.resize(2 * pools.connections.limit());
         assert!(!account.has_room_for_response());
+        calls.pop();
+        assert!(account.has_room_for_response());
     }
 
     #[test]

@@ -187,6 +187,10 @@ impl Tables {
         self.calls.now.get() > 0 || self.responses.now.get() > 0
     }
 
+    pub(super) fn has_several_calls(&self) -> bool {
+        self.calls.now.get() > 1
+    }
+
     /// Whether the next frame must wait for [`Tables::frames_taken`].
     pub(super) fn has_enough_frames(&self, is_long: bool) -> bool {
         let frames_max = if is_long { FRUGAL_LONG_FRAMES_MAX } else { FRUGAL_FRAMES_MAX };

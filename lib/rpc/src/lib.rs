@@ -5,7 +5,7 @@
 //! | requests | [`url`], [`credentials`], [`fields`], [`txn`] |
 //! | responses | [`status`], [`response`] |
 //! | the current call | [`scope`], [`activity`], [`slow_call`], [`text_format`] |
-//! | admission to memory | [`pool`], [`holder`], [`lasting`], [`allowance`], [`slow_readers`] |
+//! | admission to memory | [`pool`], [`holder`], [`lasting`], [`allowance`], [`slow_readers`], [`page_turns`] |
 //! | admission to threads | [`blocking`], [`runtime`] |
 #![forbid(unsafe_code)]
 
@@ -18,6 +18,7 @@ mod gate;
 pub mod holder;
 pub mod lasting;
 mod ledger;
+pub mod page_turns;
 pub mod pool;
 pub mod response;
 pub mod runtime;

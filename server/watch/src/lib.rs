@@ -44,6 +44,7 @@ use bytes::Bytes;
 use trilith_engine::{Change, Reader, Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use trilith_rpc::lasting::LastingHolder;
+use trilith_rpc::page_turns::PageTurns;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::response::Pieces;
 use trilith_rpc::runtime::Runtime;
@@ -70,10 +71,6 @@ const DEFERRED_BYTES_MAX: usize = 4 << 20;
 
 /// The most changes whose previous pairs are loaded together. Looking them up takes a few milliseconds.
 const PREVIOUS_LOADS_MAX: usize = 1024;
-/// The pages of previous pairs that all streams together may be waiting for. Each takes half a KiB meanwhile.
-const LOADING_PAGES_MAX: usize = 4096;
-/// A stream that needs at most this many previous pairs takes no turn, so it never waits for the long loads of others.
-const FREE_LOADS_MAX: usize = 4;
 
 /// While more streams than this catch up, their rounds run on the blocking pool. Even a short round can take a
 /// millisecond, and every other call of its thread would wait for one round of each stream.
@@ -99,8 +96,8 @@ pub struct Hub {
     catching_up: Arc<()>,
     /// Previous pairs, by the change that replaced them.
     previous: Arc<SharedPairs>,
-    /// Counts the pages of previous pairs that streams are loading.
-    loading_pages: Arc<Pool>,
+    /// For the pages of previous pairs that streams load.
+    page_turns: PageTurns,
     observed: ObservedValues,
 }
 
@@ -124,7 +121,7 @@ impl Hub {
             open_streams: AtomicUsize::new(0),
             catching_up: Arc::default(),
             previous: Arc::default(),
-            loading_pages: Pool::new(LOADING_PAGES_MAX),
+            page_turns: PageTurns::default(),
             observed,
         })
     }
@@ -285,8 +282,7 @@ impl Hub {
             });
             wanted.flat_map(|changes| changes.iter()).take(PREVIOUS_LOADS_MAX)
         };
-        let pages = changes().count().min(self.loading_pages.turn_bytes_max());
-        let _turn = if pages > FREE_LOADS_MAX { Some(self.loading_pages.reserve(pages).await) } else { None };
+        let _turn = self.page_turns.take(changes().count()).await;
 
         let mut pending: Vec<&Change> = changes().collect();
         let find = |misses: &mut Misses| {

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use trilith_engine::Reader;
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_rpc::activity::Activity;
+use trilith_rpc::page_turns::PageTurns;
 use trilith_rpc::pool::{Pool, Pools, Reservation};
 use trilith_rpc::runtime::Runtime;
 use trilith_state::apply::auth::{AuthStatus, PermissionCache};
@@ -32,9 +33,6 @@ use crate::start::Ids;
 
 /// The log is one queue, so a small write waits for all large ones in flight. This much fills a follower's window.
 const LARGE_WRITES_BYTES_MAX: usize = 4 << 20;
-/// The pages that all writes together may be waiting for. Each takes half a KiB meanwhile, and the disk needs far
-/// fewer to be busy.
-const LOADING_PAGES_MAX: usize = 4096;
 /// The hashes that clients may have in progress. Each pins a root, and more would only share the same processors.
 const HASHES_MAX: usize = 4;
 
@@ -56,8 +54,8 @@ pub(super) struct Shared {
     pub(super) relays: Mutex<Vec<Arc<Mailbox>>>,
     /// Large writes, from their submission until they are applied.
     pub(super) large_writes: Arc<Pool>,
-    /// Counts the pages that writes load before they are proposed.
-    pub(super) loading_pages: Arc<Pool>,
+    /// For the pages that writes load before they are proposed.
+    pub(super) page_turns: PageTurns,
     /// Counts the hashes in progress.
     pub(super) hashes: Arc<Pool>,
     pub(super) lessor: Mutex<Lessor>,
@@ -150,7 +148,7 @@ impl Shared {
             inbox: Inbox::default(),
             relays: Mutex::default(),
             large_writes: Pool::new(LARGE_WRITES_BYTES_MAX),
-            loading_pages: Pool::new(LOADING_PAGES_MAX),
+            page_turns: PageTurns::default(),
             hashes: Pool::new(HASHES_MAX),
             lessor: Mutex::new(lessor),
             lease_memory: Mutex::new(config.pools.connections.charge(0)),

@@ -41,9 +41,6 @@ use crate::responses::CoreResponse;
 const MAX_UNAPPLIED_ENTRIES: u64 = 5000;
 /// A larger entry waits for its turn before it enters the log.
 const SMALL_WRITE_BYTES_MAX: usize = 4 << 10;
-/// The charge for a call covers this many misses, which is enough for a guarded update of one key. Such a write takes
-/// no turn to load them, so it never waits for the long loads of others.
-const FREE_MISSES_MAX: usize = 4;
 /// The longest wait of a leader for its followers' reports. Probes and tools give a status only a few seconds.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -235,9 +232,7 @@ impl Handle {
 
     /// Loads the pages of a command in its turn. Until then it keeps none of its misses, which may be hundreds.
     async fn try_load_pages(&self, command: &Command) -> Result<(), StoreError> {
-        let turns = &self.shared.loading_pages;
-        let pages = prefetch::misses_max(command).min(turns.turn_bytes_max());
-        let _turn = if pages > FREE_MISSES_MAX { Some(turns.reserve(pages).await) } else { None };
+        let _turn = self.shared.page_turns.take(prefetch::misses_max(command)).await;
         let prefetch = prefetch_of(&self.root(), command);
         prefetch.load(self.runtime(), self.reader()).await
     }

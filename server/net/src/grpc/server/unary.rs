@@ -326,6 +326,10 @@ mod tests {
         let bytes =
             size_of_val(&*waiting) + size_of_val(&overload::unless_root_is_costly(pools.budget(), waiting));
         assert!(bytes <= 1536, "the wait takes {bytes} bytes");
+
+        let handler = pin!(async { Ok(()) });
+        let bytes = size_of_val(&execution.run(&account, Class::Ordinary, handler));
+        assert!(bytes <= 256, "a call that does not wait takes {bytes} bytes");
     }
 
     #[test]

@@ -80,6 +80,11 @@ impl LogStorage {
         self.compacted.0 + 1
     }
 
+    /// The memory of the tail's entries.
+    pub(crate) fn tail_bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// The first index of the tail, even if the tail is empty.
     pub(crate) fn tail_first(&self) -> u64 {
         self.before_tail.0 + 1

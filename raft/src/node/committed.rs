@@ -148,6 +148,12 @@ impl<L: Log> Node<L> {
         }
     }
 
+    /// The memory of the entries that the node holds. After a `poll`, it exceeds [`crate::Config::tail_bytes`] only
+    /// if all of them wait to be applied or to become durable. The owner must bound those.
+    pub fn held_bytes(&self) -> usize {
+        self.raw.store().tail_bytes()
+    }
+
     /// The command of an entry that is in memory, as all unapplied ones are after a `poll`. Empty for a conf change.
     pub fn command_at(&self, index: u64) -> Option<&Bytes> {
         self.raw.store().get(index).map(|entry| &entry.data)

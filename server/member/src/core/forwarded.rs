@@ -1,4 +1,4 @@
-//! Proposals from followers that the leader holds until a checkpoint has freed memory.
+//! Proposals from followers that the leader holds until it has memory for further entries.
 //!
 //! A follower does not send a proposal again, so dropping one makes its client time out.
 

@@ -14,6 +14,7 @@ mod etcd_bugs;
 mod failover;
 mod fast_quorum;
 mod full_disk;
+mod held_entries;
 mod history;
 mod log_bound;
 mod long_entries;

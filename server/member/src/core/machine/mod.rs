@@ -14,6 +14,7 @@
 //! `jobs` hands out the work that blocks.
 
 mod applier;
+mod held_entries;
 mod jobs;
 mod proposer;
 mod repair;
@@ -157,7 +158,7 @@ impl Core {
         {
             replica.node.read_index(context);
         }
-        if proposer.can_submit(replica) && !applier.is_too_far_behind(replica) {
+        if proposer.can_submit(replica) {
             proposer.submit(replica)?;
             applier.send_responses(replica, proposer);
         }
@@ -205,7 +206,7 @@ impl Core {
         // Held proposals go first, so that newer ones do not overtake them.
         proposer.release_forwarded(replica)?;
         for event in input.peer_events.drain(..) {
-            handle_peer_event(replica, proposer, applier, event)?;
+            handle_peer_event(replica, proposer, event)?;
         }
         for snapshot in input.snapshots.drain(..) {
             let Maintenance { installer, repairer, .. } = &mut replica.maintenance;
@@ -422,16 +423,11 @@ impl Drop for Core {
     }
 }
 
-fn handle_peer_event(
-    replica: &mut Replica,
-    proposer: &mut Proposer,
-    applier: &Applier,
-    event: PeerEvent,
-) -> Result<(), Fatal> {
+fn handle_peer_event(replica: &mut Replica, proposer: &mut Proposer, event: PeerEvent) -> Result<(), Fatal> {
     match event {
         PeerEvent::Message(message)
             if replica.maintenance.installer.is_premature(&message, &replica.node) => {}
-        PeerEvent::Message(message) if applier.has_no_room_for(replica, &message) => {}
+        PeerEvent::Message(message) if held_entries::must_drop(replica, &message) => {}
         PeerEvent::Message(message) => proposer.deliver_or_hold(replica, message)?,
         PeerEvent::Unreachable(id) => replica.node.report_unreachable(id),
         PeerEvent::Down(id) => replica.node.report_down(id),

@@ -16,6 +16,7 @@ use trilith_state::apply::command::{self, Command, v2};
 use trilith_state::apply::{Applied, Outcome, members, quota};
 use trilith_telemetry::metrics::Stopwatch;
 
+use super::held_entries;
 use super::replica::Replica;
 use crate::config::Config;
 use crate::core::alarm::{self, PendingAlarms};
@@ -56,7 +57,7 @@ impl Proposer {
 
     /// Whether there are proposals for raft. Without a leader, or under memory pressure, they keep waiting.
     pub(super) fn can_submit(&self, replica: &mut Replica) -> bool {
-        self.proposals.has_backlog() && replica.has_leader() && !replica.stalls_writes()
+        self.proposals.has_backlog() && replica.has_leader() && !held_entries::delays_proposals(replica)
     }
 
     /// Passes the backlog to raft.
@@ -71,7 +72,7 @@ impl Proposer {
 
     /// Passes a peer's message to raft, unless it is a forwarded proposal that must wait for memory.
     pub(super) fn deliver_or_hold(&mut self, replica: &mut Replica, message: Message) -> Result<(), Fatal> {
-        match message.r#type() == MessageType::MsgProp && replica.stalls_writes() && replica.is_leader() {
+        match message.r#type() == MessageType::MsgProp && holds_forwarded(replica) {
             true => self.forwarded.hold(replica.now, message),
             false => replica.peers.deliver(replica.now, message, &mut replica.node)?,
         }
@@ -80,10 +81,7 @@ impl Proposer {
 
     /// Passes held proposals to raft once there is memory, or another leader to forward them to.
     pub(super) fn release_forwarded(&mut self, replica: &mut Replica) -> Result<(), Fatal> {
-        if self.forwarded.is_empty()
-            || !replica.has_leader()
-            || (replica.is_leader() && replica.stalls_writes())
-        {
+        if self.forwarded.is_empty() || !replica.has_leader() || holds_forwarded(replica) {
             return Ok(());
         }
         while let Some(message) = self.forwarded.pop() {
@@ -398,4 +396,9 @@ fn timeout_status(replica: &Replica, timing: Timing) -> Status {
         leader => stayed_up(leader),
     };
     if was_connected { status::TIMEOUT } else { status::TIMEOUT_CONNECTION_LOST }
+}
+
+/// Whether forwarded proposals must wait here. A member that does not lead only passes them on.
+fn holds_forwarded(replica: &mut Replica) -> bool {
+    replica.is_leader() && held_entries::delays_proposals(replica)
 }

@@ -17,7 +17,6 @@ use std::sync::atomic::Ordering;
 
 use trilith_engine::StoreError;
 use trilith_proto::etcdserverpb::AlarmType;
-use trilith_proto::raftpb::{Message, MessageType};
 use trilith_raft::{Body, Committed};
 use trilith_rpc::status;
 use trilith_state::apply::{Applied, quota};
@@ -49,8 +48,6 @@ const MAX_RESPONSE_BYTES_PER_STEP: usize = 1 << 20;
 /// A step stops applying entries after this much work, which takes about 10 ms. That also bounds the memory that a
 /// step can dirty.
 const MAX_WORK_BYTES_PER_STEP: usize = 4 << 20;
-/// The waiting entries may take this many times the log's tail. That exceeds the writes that members have in flight.
-const QUEUED_TAILS_MAX: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Applier {
@@ -103,28 +100,6 @@ impl Applier {
             || (replica.maintenance.memory.stalls_apply(&replica.store) && !replica.store.no_space())
             || replica.awaits_free_pages()
             || self.awaited_room_bytes.is_some_and(|bytes| replica.is_making_room(bytes))
-    }
-
-    /// Whether the waiting entries hold too much memory. An applier that is only slow may have more of them than a
-    /// paused one, so that a burst loses no message.
-    pub(super) fn is_too_far_behind(&self, replica: &Replica) -> bool {
-        let bytes = self.queue.bytes();
-        let tail_bytes = replica.config.raft_tail_bytes;
-        bytes > QUEUED_TAILS_MAX * tail_bytes
-            || (bytes > tail_bytes && (self.stall.is_active() || self.is_paused(replica)))
-    }
-
-    /// Whether to drop a message because entries arrive faster than they are applied, or than a checkpoint frees
-    /// memory. The leader sends them again. Forwarded proposals are lost, so only a leader that is far behind drops
-    /// them.
-    pub(super) fn has_no_room_for(&self, replica: &mut Replica, message: &Message) -> bool {
-        match message.r#type() {
-            MessageType::MsgApp if !message.entries.is_empty() => {
-                self.is_queue_full(replica) || self.is_too_far_behind(replica) || replica.stalls_writes()
-            }
-            MessageType::MsgProp => self.is_too_far_behind(replica) && replica.is_leader(),
-            _ => false,
-        }
     }
 
     /// Whether this step must leave further entries to the next one.

@@ -1,0 +1,39 @@
+//! Bounds the entries that raft must keep in memory, because they are not yet applied or not yet durable here.
+//!
+//! They pile up behind a slow or paused applier, behind a log that hangs or is full, and at a leader that cannot
+//! commit. A member at its bound acknowledges entries only as fast as it works them off, and the quorum may need it.
+//! So the bound grows with the memory.
+
+use trilith_proto::raftpb::{Message, MessageType};
+
+use super::replica::Replica;
+
+/// The entries may take the memory budget divided by this.
+const BUDGET_DIVISOR: usize = 2;
+/// They may always take this many times the log's tail. That exceeds the writes that members have in flight.
+const TAILS_MIN: usize = 4;
+
+fn is_full(replica: &Replica) -> bool {
+    let config = &replica.config;
+    let bytes_max = (config.memory_budget / BUDGET_DIVISOR).max(TAILS_MIN * config.raft_tail_bytes);
+    replica.node.held_bytes() > bytes_max
+}
+
+/// Whether proposals must wait until there are fewer entries, or a checkpoint has freed memory.
+pub(super) fn delays_proposals(replica: &mut Replica) -> bool {
+    replica.stalls_writes() || is_full(replica)
+}
+
+/// Whether to drop a message because there is no memory for its entries. The leader sends them again.
+pub(super) fn must_drop(replica: &mut Replica, message: &Message) -> bool {
+    if message.r#type() != MessageType::MsgApp || message.entries.is_empty() {
+        return false;
+    }
+    replica.stalls_writes() || (is_full(replica) && can_shrink_alone(replica))
+}
+
+/// Entries that only wait for their commit may need another append: a new leader commits them with one of its own.
+fn can_shrink_alone(replica: &Replica) -> bool {
+    let status = replica.node.status();
+    status.applied < status.commit || status.persisted < status.last
+}

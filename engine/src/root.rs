@@ -97,6 +97,11 @@ impl Reader {
     pub fn memory_bytes(&self) -> usize {
         self.0.load().source.held_bytes()
     }
+
+    /// Lowers the cache's budget now, for a caller that cannot wait for the writer's [`crate::Store::resize`].
+    pub fn shrink_cache(&self, bytes: usize) {
+        self.0.load().source.shrink_cache(bytes);
+    }
 }
 
 /// Reports [`Reader::memory_bytes`] to code that does not know the engine.

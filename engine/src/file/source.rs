@@ -173,6 +173,12 @@ impl Source {
         self.cache.set_budget(bytes);
     }
 
+    pub(crate) fn shrink_cache(&self, bytes: usize) {
+        if bytes < self.cache.budget() {
+            self.cache.set_budget(bytes);
+        }
+    }
+
     pub(crate) fn cached_bytes(&self) -> usize {
         self.cache.bytes()
     }

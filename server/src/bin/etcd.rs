@@ -126,9 +126,9 @@ fn restart() -> io::Result<Infallible> {
     Err(Command::new(std::env::current_exe()?).arg0(args.next().unwrap_or_default()).args(args).exec())
 }
 
-/// Returns free memory to the system, and follows the memory limit.
+/// Returns free memory to the system, and follows the memory limit. Its thread keeps the normal priority, because it
+/// is needed most while clients use all cores.
 fn manage_memory() {
-    trilith_process::runtime::lower_thread_priority();
     loop {
         let limit = memory::limit();
         if let Some(is_tight) = measure_tightness(limit) {

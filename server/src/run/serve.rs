@@ -55,9 +55,10 @@ pub(super) async fn serve(
         tokio::task::spawn_local(run_core(config.clone(), core, transport.clone(), stop_requested));
     let mut core_ended = std::pin::pin!(end_of(core_task, tokio::task::spawn_local(monitor.run())));
     spawn_background_tasks(config, &handle, dialer);
+    let failure = |error: io::Error| Failure::from(error.to_string());
+    spawn_resizing(handle.clone(), config.budget).map_err(failure)?;
 
     // Clients are served only once the member is ready. Until then, only the monitoring ports respond.
-    let failure = |error: io::Error| Failure::from(error.to_string());
     ports.monitor(&handle);
     ports.watch_for_stalls(&handle, transport).map_err(failure)?;
     let doctor = Doctor::start(Reporter::new(config, handle.clone(), ports.site(&handle)), transport.clone());
@@ -146,7 +147,6 @@ fn spawn_background_tasks(config: &Config, handle: &Handle, dialer: Connector) {
     }
     tokio::task::spawn_local(join::warn_while_unreached(config, handle.clone()));
     tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
-    tokio::task::spawn_local(follow_memory_limit(handle.clone(), config.budget));
     tokio::task::spawn_local(take_samples(handle.clone()));
     let dirs = config.member.wal_dir.iter().chain([&config.member.data_dir]).cloned().collect();
     tokio::task::spawn_local(disk_space::monitor(dirs));
@@ -164,6 +164,12 @@ async fn take_samples(handle: Handle) {
         ticks.tick().await;
         take_sample(&handle, memory::resident().unwrap_or(0));
     }
+}
+
+/// Starts the thread that resizes the member. A task would queue behind the clients whose burst needs the memory, and
+/// the thread that measures must not pause while the cache shrinks.
+fn spawn_resizing(handle: Handle, budget: Budget) -> io::Result<()> {
+    spawn_thread("resize".to_owned(), move || follow_memory_limit(handle, budget)).map(drop)
 }
 
 /// Resizes the member whenever its usable memory changes. That may have changed during the start, too.

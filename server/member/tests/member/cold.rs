@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use trilith_disk::{AlignedBuf, File, Layer, Layered, ReadRequest, RealDisk};
-use trilith_member::config::Config;
+use trilith_member::config::{Config, MemorySizes};
 use trilith_member::core::{Core, Handle};
 use trilith_member::maintenance::JobKind;
 use trilith_member::service::{election, kv, maintenance};
@@ -387,6 +387,26 @@ fn a_call_for_a_large_leader_keeps_no_old_root_while_it_waits_for_its_turn() {
 
     let kept_bytes = member.bytes_pinned_by(call);
     assert!(kept_bytes < LARGE_VALUE_BYTES, "the call has kept {kept_bytes} bytes");
+}
+
+#[test]
+fn the_cache_shrinks_without_a_step_of_the_core() {
+    let (mut member, handle) = Member::cold();
+    for n in 0..KEYS {
+        member.run(kv::range(&handle, get(&key(n)))).unwrap();
+    }
+    let bytes_before = handle.reader().memory_bytes();
+
+    handle.resize(MemorySizes {
+        memory_budget: 64 << 10,
+        os_cache_bytes: u64::MAX,
+        raft_tail_bytes: 1 << 20,
+        checkpoint_log_bytes: 1 << 20,
+    });
+    let bytes = handle.reader().memory_bytes();
+    assert!(bytes < bytes_before, "the store still holds {bytes} bytes");
+    member.step();
+    assert_eq!(handle.reader().memory_bytes(), bytes, "nothing was left for the core to evict");
 }
 
 #[test]

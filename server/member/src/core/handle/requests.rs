@@ -396,8 +396,11 @@ impl Handle {
     }
 
     /// Adapts the member to a changed memory limit. A stopped core ignores it.
+    ///
+    /// The cache shrinks on the caller's thread: the core may queue behind the very clients that need the memory.
     pub fn resize(&self, sizes: MemorySizes) {
         let _ = self.shared.inbox.push(|input| input.memory_sizes = Some(sizes));
+        self.shared.reader.shrink_cache(sizes.memory_budget);
     }
 
     /// Shrinks the store's file as far as possible, and erases removed data from it. Other requests continue.

@@ -124,6 +124,7 @@ pub struct Pool {
     input_turns: OnceLock<Arc<Pool>>,
     refusal_turns: OnceLock<Arc<Pool>>,
     further_calls: OnceLock<Arc<Pool>>,
+    further_renewals: OnceLock<Arc<Pool>>,
     small_responses: OnceLock<Arc<Pool>>,
     unsent_responses: OnceLock<Arc<Pool>>,
     overdraft: OnceLock<Arc<Pool>>,
@@ -158,6 +159,7 @@ impl Pool {
             input_turns: OnceLock::new(),
             refusal_turns: OnceLock::new(),
             further_calls: OnceLock::new(),
+            further_renewals: OnceLock::new(),
             small_responses: OnceLock::new(),
             unsent_responses: OnceLock::new(),
             overdraft: OnceLock::new(),
@@ -259,6 +261,11 @@ impl Pool {
     /// Counts the calls that connections have beside their first, while there are thousands of connections.
     pub fn further_calls(&self) -> &Arc<Pool> {
         self.turns(&self.further_calls, BYTES_PER_FURTHER_CALL)
+    }
+
+    /// Counts the lease renewals that streams have beside their first. It is a quarter of this pool.
+    pub fn further_renewals(&self) -> &Arc<Pool> {
+        self.turns(&self.further_renewals, 4)
     }
 
     /// Counts the bytes of unsent responses that were built without waiting for memory. It is as large as this pool.

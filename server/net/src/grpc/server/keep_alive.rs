@@ -4,10 +4,12 @@
 //! soon as its request arrives. Responses keep the order of the requests, unless a renewal is stuck: a client gives up
 //! a lease whose response is late.
 //!
-//! A stream may always have one renewal. It starts another only while it is within its share of the budget.
+//! A stream may always have one renewal. It starts another only while it is within its share of the budget. The
+//! smallest shares of thousands of streams exceed the budget, so those have a common limit too.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -16,9 +18,12 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until};
 use trilith_proto::etcdserverpb::LeaseKeepAliveRequest;
 use trilith_rpc::holder::Holder;
+use trilith_rpc::lasting;
+use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
+use super::account::Account;
 use super::call::Requests;
 use super::outgoing::Responses;
 
@@ -67,12 +72,7 @@ impl KeepAliveStreams {
     ) -> Result<(), Status> {
         let (mut running, mut finished) = (FuturesUnordered::new(), Finished::default());
         let (mut is_reading, mut received) = (true, 0);
-        // Renewals are urgent, so they do not pay for their connection's other calls.
-        let holder = Holder::new(responses.account.calls.budget());
-        let mut memory = holder.charge(0);
-        let bytes = |running: usize, finished: &Finished| {
-            running * (size_of::<F>() + self.renewal_bytes) + finished.outcomes.len() * RESPONSE_BYTES
-        };
+        let mut memory = StreamMemory::new(&responses.account, size_of::<F>() + self.renewal_bytes);
 
         loop {
             while let Some(outcome) = finished.pop(&may_overtake) {
@@ -84,16 +84,16 @@ impl KeepAliveStreams {
                         sent = &mut sending => break sent,
                         Some(renewal) = unconstrained(running.next()) => finished.push(renewal),
                     }
-                    memory.resize(bytes(running.len(), &finished));
+                    memory.resize(running.len(), finished.outcomes.len());
                 };
                 if sent.is_err() {
                     return Ok(());
                 }
             }
 
-            memory.resize(bytes(running.len(), &finished));
+            memory.resize(running.len(), finished.outcomes.len());
             let pending = running.len() + finished.outcomes.len();
-            let has_room = pending == 0 || (pending < PENDING_REQUESTS_MAX && holder.may_keep(0));
+            let has_room = pending == 0 || (pending < PENDING_REQUESTS_MAX && memory.has_room());
             let pause = async { sleep_until(Instant::now() + OVERTAKE_INTERVAL).await };
 
             // Requests come first, so that those which arrive together start together, and share a round.
@@ -113,6 +113,44 @@ impl KeepAliveStreams {
                 else => return Ok(()),
             }
         }
+    }
+}
+
+/// What a stream is charged for its renewals.
+struct StreamMemory {
+    account: Rc<Account>,
+    renewal_bytes: usize,
+    /// Renewals are urgent, so they do not pay for their connection's other calls.
+    holder: Holder,
+    all: Reservation,
+    further: Reservation,
+}
+
+impl StreamMemory {
+    fn new(account: &Rc<Account>, renewal_bytes: usize) -> StreamMemory {
+        let budget = account.calls.budget();
+        let holder = Holder::new(budget);
+        StreamMemory {
+            account: Rc::clone(account),
+            renewal_bytes,
+            all: holder.charge(0),
+            further: budget.further_renewals().charge(0),
+            holder,
+        }
+    }
+
+    fn resize(&mut self, running: usize, finished: usize) {
+        let bytes = running * self.renewal_bytes + finished * RESPONSE_BYTES;
+        self.all.resize(bytes);
+        self.further.resize(bytes.saturating_sub(self.renewal_bytes));
+    }
+
+    /// Whether the stream may start a renewal beside its pending ones. Among thousands, it may hold as much of their
+    /// common limit as is still free, so that no stream takes it all.
+    fn has_room(&self) -> bool {
+        let is_crowded = lasting::is_scarce(self.account.lasting.pool());
+        let free_bytes = self.holder.budget().further_renewals().headroom();
+        self.holder.may_keep(0) && (!is_crowded || self.further.bytes() < free_bytes)
     }
 }
 
@@ -147,5 +185,36 @@ impl Finished {
         }
         self.next = self.next.max(first.key() + 1);
         Some(first.remove().1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trilith_rpc::pool::Pools;
+
+    use super::*;
+
+    /// Starts as many renewals of 1 KiB on a new stream as it may.
+    fn busy_stream(pools: &Pools) -> StreamMemory {
+        let mut memory = StreamMemory::new(&Account::new(pools, None), 1 << 10);
+        for running in 1..=PENDING_REQUESTS_MAX {
+            memory.resize(running, 0);
+            if !memory.has_room() {
+                break;
+            }
+        }
+        memory
+    }
+
+    #[test]
+    fn the_renewals_of_thousands_of_streams_stay_within_the_smallest_budget() {
+        let pools = Pools::new(256 << 20);
+        pools.fit(256 << 20, 64 << 20);
+        let _connections = pools.connections.charge(150 << 20);
+
+        let streams = Vec::from_iter((0..4096).map(|_| busy_stream(&pools)));
+        let renewals = |stream: usize| streams[stream].all.bytes() >> 10;
+        assert_eq!([renewals(0), renewals(1), renewals(4095)], [2881, 1441, 1]);
+        assert_eq!([pools.budget().used() >> 20, pools.budget().limit() >> 20], [9, 20]);
     }
 }

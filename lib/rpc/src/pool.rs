@@ -111,6 +111,8 @@ pub(crate) fn leases_bytes_max(pool: &Pool) -> usize {
 pub struct Pool {
     limit: AtomicUsize,
     used: AtomicUsize,
+    /// See [`Pool::allow_growth`].
+    safe_bytes: AtomicUsize,
     /// A waiter sets this before it reads `used`, and a release reads it after it has lowered `used`.
     may_have_waiters: AtomicBool,
     readers_block_writes: AtomicBool,
@@ -148,6 +150,7 @@ impl Pool {
         Arc::new(Pool {
             limit: limit.into(),
             used: AtomicUsize::new(0),
+            safe_bytes: AtomicUsize::new(usize::MAX),
             may_have_waiters: AtomicBool::new(false),
             readers_block_writes: AtomicBool::new(false),
             write_blockages: AtomicUsize::new(0),
@@ -207,6 +210,17 @@ impl Pool {
 
     pub(crate) fn is_short_with(&self, bytes: usize) -> bool {
         self.used().saturating_add(bytes) > self.limit() / 4 * 3
+    }
+
+    /// Records a measurement of the process, which has found that the pool can safely grow by `bytes`.
+    pub fn allow_growth(&self, bytes: usize) {
+        self.safe_bytes.store(self.used().saturating_add(bytes), SeqCst);
+    }
+
+    /// Whether the pool has grown by more than the last measurement has allowed. A burst on many cores can exhaust
+    /// any memory before the next one.
+    pub fn has_outrun_measurement(&self) -> bool {
+        self.used() > self.safe_bytes.load(SeqCst)
     }
 
     /// The free bytes, including an overdraft of an eighth. Waiters never get that, so it is left to small holders.

@@ -37,6 +37,9 @@ const STEPS_MIN: usize = 8;
 const UNCHARGED_DIVISOR: usize = 16;
 /// The limit divided by this is what a burst can add between two measurements.
 const EDGE_DIVISOR: usize = 32;
+/// Until the next measurement, each of the two pools may take the free memory divided by this. The rest is for what
+/// their charges miss.
+const GROWTH_DIVISOR: usize = 3;
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_or(ASSUMED_BYTES)).into());
 static USABLE: LazyLock<watch::Sender<usize>> =
@@ -113,6 +116,12 @@ pub fn follow(limit: u64) {
     let connections = lasting_bytes().saturating_sub(lease_bytes);
     let charged = lasting_bytes() + POOLS.elastic_used();
     stay_alive(Measurement { limit, used, store, charged, connections, has_many_clients });
+
+    // Last, because the steps above resize the correction.
+    let free_bytes = refusal_line(limit, has_many_clients).saturating_sub(used);
+    for pool in [&POOLS.connections, POOLS.budget()] {
+        pool.allow_growth(free_bytes / GROWTH_DIVISOR);
+    }
 }
 
 fn stay_alive(measurement: Measurement) {

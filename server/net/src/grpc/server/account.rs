@@ -216,6 +216,8 @@ impl Account {
             return false;
         } else {
             self.intake.set(Intake::Paused(Input::Call));
+            // The pause does not stop the calls that were read with this one, on each of thousands of connections.
+            return !self.calls.budget().has_outrun_measurement();
         }
         true
     }
@@ -331,6 +333,15 @@ impl Account {
             && all_responses.used() <= all_responses.limit()
             && (lasting.headroom() > 0 || !self.tables.has_several_calls())
             && !lasting::is_critical(lasting)
+            && !self.awaits_measurement()
+    }
+
+    /// Whether a pool that is under load has grown too much since the process was last measured.
+    fn awaits_measurement(&self) -> bool {
+        let budget = self.responses.budget();
+        let lasting = self.lasting.pool();
+        (budget.is_short() && budget.has_outrun_measurement())
+            || (lasting::is_scarce(lasting) && lasting.has_outrun_measurement())
     }
 
     /// Waits until there is room for a response. The next waiter goes on when the result is dropped, so that
@@ -374,6 +385,41 @@ mod tests {
         let accounts = Vec::from_iter((0..5120).map(|_| Account::new(&pools, None)));
         let _calls = Vec::from_iter(accounts.iter().map(|account| account.admit(0, false).unwrap()));
         assert_eq!([pools.connections.used() >> 20, pools.budget().used()], [148, 0]);
+    }
+
+    #[test]
+    fn a_burst_that_has_outrun_the_measurement_gets_no_calls_beyond_its_share() {
+        let pools = Pools::new(256 << 20);
+        pools.budget().allow_growth(70 << 20);
+
+        let accounts = Vec::from_iter((0..600).map(|_| Account::new(&pools, None)));
+        let get = |account: &Account| {
+            let mut call = account.admit(0, false)?;
+            account.count_as_small(&mut call);
+            Some(call)
+        };
+        let burst = |account: &Rc<Account>| Vec::from_iter((0..64).filter_map(|_| get(account)));
+        let calls = Vec::from_iter(accounts.iter().map(burst));
+        assert_eq!([calls[0].len(), calls[599].len()], [64, 4], "a small holder is never refused");
+        // The shares end with the overdraft, at 90 MiB. All calls would take 150.
+        assert_eq!(pools.budget().used() >> 20, 92);
+
+        assert!(!accounts[599].has_room_for_response());
+        pools.budget().allow_growth(0);
+        assert!(accounts[599].has_room_for_response());
+    }
+
+    #[test]
+    fn reads_wait_for_a_measurement_once_full_sockets_have_taken_what_the_last_one_allowed() {
+        let pools = Pools::new(256 << 20);
+        let account = Account::new(&pools, None);
+        let _connections = pools.connections.charge(100 << 20);
+        pools.connections.allow_growth(10 << 20);
+
+        let mut buffers = pools.connections.charge(10 << 20);
+        assert!(account.has_room_for_response());
+        buffers.resize(11 << 20);
+        assert!(!account.has_room_for_response());
     }
 
     #[tokio::test(start_paused = true)]

@@ -178,7 +178,9 @@ async fn follow_memory_limit(handle: Handle, budget: Budget) {
     let mut memory = memory::changes();
     memory.mark_changed();
     while memory.changed().await.is_ok() {
-        handle.resize(budget.sizes(*memory.borrow_and_update()));
+        // The borrow must end first, since it blocks the next measurement.
+        let usable = *memory.borrow_and_update();
+        handle.resize(budget.sizes(usable));
     }
 }
 

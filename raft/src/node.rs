@@ -18,6 +18,7 @@ mod forwarded;
 mod lag;
 mod lost_entries;
 mod reads;
+mod unsynced;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -520,6 +521,9 @@ impl<L: Log> Node<L> {
     fn handle_ready(&mut self, out: &mut Output) {
         self.collect_reads(out);
         self.fast_quorum.amend_messages(&mut self.raw.raft);
+        if self.route_without_ready(out) {
+            return;
+        }
         let mut ready = self.raw.ready();
         if self.raw.raft.state == StateRole::Leader {
             trilith_failpoint::hit("raftBeforeLeaderSend");

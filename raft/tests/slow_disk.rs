@@ -169,3 +169,23 @@ fn a_new_term_waits_for_the_log_like_an_entry() {
     resume(&mut sim, follower);
     assert_eq!(sim.node(follower).awaited_log_position(), None);
 }
+
+#[test]
+fn reads_add_nothing_to_the_memory_of_a_follower_whose_log_hangs() {
+    let mut sim = Sim::with_tail(3, 7, 1 << 20);
+    let leader = sim.elect();
+    let slow = leader % 3 + 1;
+    sim.log(slow).stall(true);
+    write(&mut sim, leader, 1, 10);
+
+    let bytes = sim.node(slow).held_bytes();
+    for context in 1..=1000 {
+        sim.node(leader).read_index(context);
+        sim.settle();
+    }
+    assert_eq!(sim.members[&leader].reads.len(), 1000);
+    assert_eq!(sim.node(slow).held_bytes(), bytes);
+
+    resume(&mut sim, slow);
+    assert_eq!(sim.node(slow).status().persisted, sim.node(leader).status().last);
+}

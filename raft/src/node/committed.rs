@@ -20,6 +20,8 @@ use crate::{storage, transcode};
 /// The leader's tail keeps only this much of the entries that all members have. Their memory is then reused while it
 /// is still in the CPU cache.
 const REPLICATED_BYTES_MAX: usize = 256 << 10;
+/// The estimated memory of a ready that is not durable, with room for a few messages.
+const READY_BYTES: usize = 1 << 10;
 
 /// How far committed entries have been returned and applied.
 #[derive(Default)]
@@ -148,10 +150,10 @@ impl<L: Log> Node<L> {
         }
     }
 
-    /// The memory of the entries that the node holds. After a `poll`, it exceeds [`crate::Config::tail_bytes`] only
-    /// if all of them wait to be applied or to become durable. The owner must bound those.
+    /// The memory of the entries that the node holds, and of their unsent acknowledgements. After a `poll`, what
+    /// exceeds [`crate::Config::tail_bytes`] waits to be applied or to become durable. The owner must bound that.
     pub fn held_bytes(&self) -> usize {
-        self.raw.store().tail_bytes()
+        self.raw.store().tail_bytes() + self.in_flight.len() * READY_BYTES
     }
 
     /// The command of an entry that is in memory, as all unapplied ones are after a `poll`. Empty for a conf change.

@@ -12,8 +12,8 @@ use crate::messages::{delete, put};
 
 const BUDGET_BYTES: usize = 2 << 20;
 const VALUE_BYTES: usize = 4000;
-/// The puts that fill half the budget, with their keys and headers.
-const HELD_PUTS: std::ops::Range<u64> = 250..262;
+/// The puts that fill half the budget, with their headers. Those that are not durable count for more.
+const HELD_PUTS: std::ops::Range<u64> = 160..262;
 const FAST_SYNC: Duration = Duration::from_micros(150);
 
 type Call = Pin<Box<dyn Future<Output = Answer>>>;

@@ -49,3 +49,32 @@ fn a_follower_evicts_the_reader_whose_pages_its_checkpoint_needs() {
     sim.agree();
     assert_eq!(handle.root().view().revision(), 2 * KEYS as i64 + 1);
 }
+
+#[test]
+fn a_follower_whose_store_is_full_keeps_no_more_puts_than_its_budget() {
+    const BUDGET_BYTES: usize = 4 << 20;
+    let mut sim = World::empty(1, false);
+    for number in 1..=3 {
+        let config = Config {
+            memory_budget: BUDGET_BYTES,
+            wal_segment_bytes: 32 << 20,
+            scrub_interval: Duration::ZERO,
+            catchup_entries: 1000,
+            ..small_config(number, 3, 1)
+        };
+        sim.add(number, config);
+    }
+    let leader = sim.elect();
+    let follower = leader % 3 + 1;
+    let disk = &sim.members[&follower].disk;
+    disk.set_limit(Some(disk.used()));
+
+    (0..2 * KEYS).for_each(|key| rewrite(&mut sim, leader, key));
+    let bytes = sim.handle(follower).reader().memory_bytes();
+    assert!((BUDGET_BYTES..BUDGET_BYTES / 2 * 3).contains(&bytes), "the store holds {bytes} bytes");
+
+    sim.members[&follower].disk.set_limit(None);
+    sim.run_for(Duration::from_secs(10));
+    sim.agree();
+    assert_eq!(sim.handle(follower).root().view().revision(), 2 * KEYS as i64 + 1);
+}

@@ -140,9 +140,9 @@ impl StreamMemory {
     }
 
     fn resize(&mut self, running: usize, finished: usize) {
-        let bytes = running * self.renewal_bytes + finished * RESPONSE_BYTES;
-        self.all.resize(bytes);
-        self.further.resize(bytes.saturating_sub(self.renewal_bytes));
+        self.all.resize(running * self.renewal_bytes + finished * RESPONSE_BYTES);
+        // Unsent responses stay for as long as their client likes, so they must not use up the limit of the others.
+        self.further.resize(running.saturating_sub(1) * self.renewal_bytes);
     }
 
     /// Whether the stream may start a renewal beside its pending ones. Among thousands, it may hold as much of their
@@ -216,5 +216,15 @@ mod tests {
         let renewals = |stream: usize| streams[stream].all.bytes() >> 10;
         assert_eq!([renewals(0), renewals(1), renewals(4095)], [2881, 1441, 1]);
         assert_eq!([pools.budget().used() >> 20, pools.budget().limit() >> 20], [9, 20]);
+    }
+
+    #[test]
+    fn streams_that_do_not_read_leave_the_common_limit_to_the_others() {
+        let pools = Pools::new(256 << 20);
+        let _connections = pools.connections.charge(50 << 20);
+        let mut stalled = Vec::from_iter((0..30).map(|_| busy_stream(&pools)));
+        stalled.iter_mut().for_each(|stream| stream.resize(0, PENDING_REQUESTS_MAX));
+
+        assert_eq!(busy_stream(&pools).all.bytes() >> 10, PENDING_REQUESTS_MAX);
     }
 }

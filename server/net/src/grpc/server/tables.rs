@@ -36,8 +36,8 @@ const SMALL_TABLES_BYTES_MAX: usize = 32 << 10;
 /// While lasting memory is scarce, h2 gets this many frames at a time, unless its table is larger already. Calls
 /// that end at once then never pile up.
 const FRUGAL_FRAMES_MAX: usize = 32;
-/// The same before a long frame, so that an upload does not enlarge the table. Its first size is four frames.
-const FRUGAL_LONG_FRAMES_MAX: usize = 3;
+/// The same if the table must not grow at all. Its first size is four frames.
+const INITIAL_FRAMES_MAX: usize = 3;
 
 /// The entries in a table, and the most that it has had.
 #[derive(Debug, Default)]
@@ -193,7 +193,9 @@ impl Tables {
 
     /// Whether the next frame must wait for [`Tables::frames_taken`].
     pub(super) fn has_enough_frames(&self, is_long: bool) -> bool {
-        let frames_max = if is_long { FRUGAL_LONG_FRAMES_MAX } else { FRUGAL_FRAMES_MAX };
+        // An upload needs no larger table. Refusals need one as calls do, so they alone would not stop a burst.
+        let must_not_grow = is_long || lasting::is_critical(&self.pool) || self.pool.has_outrun_measurement();
+        let frames_max = if must_not_grow { INITIAL_FRAMES_MAX } else { FRUGAL_FRAMES_MAX };
         self.frames.now.get() >= self.frames.peak.get().max(frames_max) && self.is_memory_scarce()
     }
 
@@ -316,5 +318,27 @@ mod tests {
         burst(&busy, 60);
         burst(&bursting, 8);
         assert_eq!([quiet, busy, bursting].map(|tables| tables.has_overgrown.get()), [false, false, true]);
+    }
+
+    #[test]
+    fn a_burst_does_not_enlarge_the_table_of_frames_once_no_memory_is_left_for_that() {
+        let pool = Pool::new(1 << 20);
+        let _others = pool.charge(512 << 10);
+        let frames_at_a_time = || {
+            let tables = Tables::new(&LastingHolder::new(&pool, None));
+            while !tables.has_enough_frames(false) {
+                tables.add_frame();
+            }
+            tables.frames.now.get()
+        };
+        assert_eq!(frames_at_a_time(), 32);
+
+        lasting::set_critical(&pool, true);
+        assert_eq!(frames_at_a_time(), 3);
+        lasting::set_critical(&pool, false);
+
+        pool.allow_growth(0);
+        let _growth = pool.charge(1);
+        assert_eq!(frames_at_a_time(), 3);
     }
 }

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use trilith_member::config::Config;
+use trilith_member::config::{Config, MemorySizes};
 use trilith_member::service::kv;
 use trilith_sim::{World, small_config};
 use trilith_state::apply::Answer;
@@ -100,6 +100,25 @@ fn a_leader_that_cannot_commit_keeps_further_writes_waiting() {
     assert_is_at_its_bound(&world, leader, index);
 
     world.members[&hung].disk.set_sync_time(FAST_SYNC);
+    assert_all_succeed(&mut world, calls);
+}
+
+#[test]
+fn a_follower_keeps_its_own_bound_beside_a_larger_leader_that_cannot_commit() {
+    let (mut world, leader, [follower, down]) = cluster();
+    let index = world.agree();
+    world.handle(leader).resize(MemorySizes {
+        memory_budget: 16 * BUDGET_BYTES,
+        os_cache_bytes: u64::MAX,
+        raft_tail_bytes: 2 << 10,
+        checkpoint_log_bytes: 256 << 10,
+    });
+    world.stop(down);
+    world.members[&leader].disk.set_sync_time(Duration::MAX);
+    let calls = start_puts(&mut world, leader, 400);
+    assert_is_at_its_bound(&world, follower, index);
+
+    world.members[&leader].disk.set_sync_time(FAST_SYNC);
     assert_all_succeed(&mut world, calls);
 }
 

@@ -34,7 +34,7 @@ pub(super) fn must_drop(replica: &mut Replica, message: &Message) -> bool {
         return false;
     }
     replica.stalls_writes()
-        || (is_full(replica) && can_shrink_alone(replica))
+        || (is_full(replica) && can_shrink_without(replica, message))
         || (is_store_stuck(replica) && message.entries.iter().any(|entry| adds_data(replica, entry)))
 }
 
@@ -51,8 +51,10 @@ fn adds_data(replica: &Replica, entry: &Entry) -> bool {
         .is_some_and(|command| needs_space(&command) && !releases_tombstones(&command, replica.store.view()))
 }
 
-/// Entries that only wait for their commit may need another append: a new leader commits them with one of its own.
-fn can_shrink_alone(replica: &Replica) -> bool {
+/// Entries that only wait for their commit may need this append: a new leader commits them with one of its own term.
+fn can_shrink_without(replica: &Replica, append: &Message) -> bool {
     let status = replica.node.status();
-    status.applied < status.commit || status.persisted < status.last
+    status.applied < status.commit
+        || status.persisted < status.last
+        || replica.node.last_term() == append.term()
 }

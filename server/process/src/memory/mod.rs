@@ -40,6 +40,8 @@ const EDGE_DIVISOR: usize = 32;
 /// Until the next measurement, each of the two pools may take the free memory divided by this. The rest is for what
 /// their charges miss.
 const GROWTH_DIVISOR: usize = 3;
+/// They may always take this much, or a single read would wait for a measurement because of its own charge.
+const GROWTH_BYTES_MIN: usize = 256 << 10;
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_or(ASSUMED_BYTES)).into());
 static USABLE: LazyLock<watch::Sender<usize>> =
@@ -120,7 +122,7 @@ pub fn follow(limit: u64) {
     // Last, because the steps above resize the correction.
     let free_bytes = refusal_line(limit, has_many_clients).saturating_sub(used);
     for pool in [&POOLS.connections, POOLS.budget()] {
-        pool.allow_growth(free_bytes / GROWTH_DIVISOR);
+        pool.allow_growth((free_bytes / GROWTH_DIVISOR).max(GROWTH_BYTES_MIN));
     }
 }
 

@@ -1,8 +1,8 @@
 //! Bounds the entries that raft must keep in memory, because they are not yet applied or not yet durable here.
 //!
 //! They pile up behind a slow or paused applier, behind a log that hangs or is full, and at a leader that cannot
-//! commit. A member at its bound acknowledges entries only as fast as it works them off, and the quorum may need it.
-//! So the bound grows with the memory.
+//! commit. A member at its bound acknowledges entries only as fast as it applies and logs them, and the quorum may
+//! need it. So the bound grows with the memory.
 //!
 //! Entries also pile up as changes in a store whose disk is full, if the log has another one.
 

@@ -178,7 +178,7 @@ impl Applier {
     fn release_entries(&mut self, replica: &Replica, proposer: &Proposer) -> bool {
         let view = replica.store.view();
 
-        // Forwarded proposals are not sent again, so a leader bounds its queue by blocking instead of dropping them.
+        // Forwarded proposals are not sent again, so a leader blocks on cold pages before it must hold any back.
         let must_block = self.is_closing || (self.is_queue_full(replica) && replica.leadership.is_primary());
         if !must_block && (view.may_be_cold() || self.queue.is_loading()) {
             self.queue.release_cached(view, &proposer.proposals, &replica.shared);

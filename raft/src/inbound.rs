@@ -21,6 +21,14 @@ pub(crate) fn validate(
 ) -> Result<Option<Message>, RaftError> {
     let from = message.from.unwrap_or_default();
     let kind = message.r#type.unwrap_or_default();
+
+    // A former leader forwards a request to its successor, which may be the member that has sent it.
+    let is_request =
+        matches!(message.r#type(), raftpb::MessageType::MsgProp | raftpb::MessageType::MsgReadIndex);
+    if is_request && from == raft.id {
+        return Ok(None);
+    }
+
     let checked = transcode::message_in(message).and_then(|message| {
         check(raft, &message)?;
         Ok(message)

@@ -295,3 +295,14 @@ fn no_message_causes_a_panic() {
     }
     assert!(ended < 200, "{ended} of 400 runs ended early");
 }
+
+#[test]
+fn a_request_that_returns_to_its_sender_is_dropped_without_an_error() {
+    let mut sim = Sim::new(3, 0);
+    for kind in [MessageType::MsgProp, MessageType::MsgReadIndex] {
+        let returned = raftpb::Message { entries: vec![entry(0, 0)], ..message(kind, 1, 0) };
+        sim.node(1).step(returned).unwrap();
+    }
+    sim.run(1);
+    assert_eq!(sim.network, []);
+}

@@ -15,8 +15,10 @@ mod damaged_log;
 mod failover;
 mod fast_quorum;
 mod forwarded;
+mod jitter;
 mod lag;
 mod lost_entries;
+mod probes;
 mod reads;
 mod unsynced;
 
@@ -36,6 +38,7 @@ pub use self::damaged_log::AppliedEntries;
 use self::failover::Failover;
 use self::fast_quorum::FastQuorum;
 use self::forwarded::DeferredChanges;
+use self::jitter::Jitter;
 use self::lag::Lag;
 use self::reads::DeferredReads;
 use crate::error::RaftError;
@@ -57,6 +60,8 @@ pub struct Node<L: Log = Wal> {
     tail_bytes: usize,
     cursor: ApplyCursor,
     windows: Windows,
+    /// The followers whose probe has been repeated since the last tick.
+    probed: Vec<u64>,
     /// Buffered proposals, which raft receives as one message.
     proposals: Vec<Entry>,
     proposal_bytes: usize,
@@ -158,9 +163,10 @@ impl<L: Log> Node<L> {
         let mut node = Node {
             cursor: ApplyCursor::new(applied, raw.raft.raft_log.committed, raw.raft.term),
             windows: Windows::default(),
+            probed: Vec::new(),
             raw,
             log,
-            jitter: Jitter { state: config.seed, ticks: config.election_ticks },
+            jitter: Jitter::new(config.seed, config.election_ticks),
             tail_bytes: config.tail_bytes,
             proposals: Vec::new(),
             proposal_bytes: 0,
@@ -249,6 +255,7 @@ impl<L: Log> Node<L> {
         self.deferred_changes.tick();
         self.failover.tick();
         self.fast_quorum.tick();
+        self.probed.clear();
         self.step_down_if_stalled();
         self.raw.raft.msgs.extend(self.last_heartbeats.clone());
         // The clock pauses whenever this member must not campaign.
@@ -406,7 +413,7 @@ impl<L: Log> Node<L> {
 
         self.observe_vote_request(&message);
         let (from, kind) = (message.from, message.msg_type as i32);
-        let result = self.step_and_observe_lag(message);
+        let result = self.step_and_limit_probes(message);
         self.reseed_election_timeout();
         match result {
             // `StepPeerNotFound` is a response from a removed member.
@@ -759,24 +766,6 @@ fn acknowledges_more(later: &raftpb::Message, earlier: &raftpb::Message) -> bool
         && is_ack(earlier)
         && (later.to, later.term) == (earlier.to, earlier.term)
         && later.index() >= earlier.index()
-}
-
-/// Draws election timeouts in `ticks..2 * ticks` from a seed.
-struct Jitter {
-    state: u64,
-    ticks: usize,
-}
-
-impl Jitter {
-    /// SplitMix64.
-    fn draw(&mut self) -> usize {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = self.state;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^= x >> 31;
-        self.ticks + (x % self.ticks as u64) as usize
-    }
 }
 
 /// A heartbeat with the commit index for each voter. Until the voters learn that the leader's removal is committed,

@@ -189,3 +189,40 @@ fn reads_add_nothing_to_the_memory_of_a_follower_whose_log_hangs() {
     resume(&mut sim, slow);
     assert_eq!(sim.node(slow).status().persisted, sim.node(leader).status().last);
 }
+
+#[test]
+fn reads_repeat_a_dropped_probe_only_once_in_a_tick() {
+    let mut sim = Sim::with_tail(3, 7, 1 << 20);
+    let leader = sim.elect();
+    let full = leader % 3 + 1;
+    sim.node(leader).report_unreachable(full);
+    let count_dropped_probes = |sim: &mut Sim| {
+        let is_probe = |message: &Message| {
+            message.r#type() == MessageType::MsgApp && message.to() == full && !message.entries.is_empty()
+        };
+        let mut probes = 0;
+        sim.run_all();
+        while let Some(next) = sim.network.first() {
+            if is_probe(next) {
+                sim.network.remove(0);
+                probes += 1;
+            } else {
+                sim.deliver(0);
+            }
+        }
+        probes
+    };
+    sim.propose(leader, "value");
+    assert_eq!(count_dropped_probes(&mut sim), 1);
+
+    let mut repeats = 0;
+    for context in 1..=100 {
+        sim.node(leader).read_index(context);
+        repeats += count_dropped_probes(&mut sim);
+    }
+    assert_eq!(repeats, 1);
+
+    sim.tick_all();
+    sim.settle();
+    assert_eq!(sim.node(full).status().last, sim.node(leader).status().last);
+}

@@ -156,9 +156,11 @@ impl Target {
         }
     }
 
-    /// Whether the member has just closed a connection for its memory.
+    /// Whether the member has just closed a connection for its memory. Timing decides which rule finds a stalled one.
     pub(super) fn has_evicted(&self) -> bool {
-        self.member.log_tail().contains("closing the connection that holds the most memory")
+        let log = self.member.log_tail();
+        log.contains("closing the connection that holds the most memory")
+            || log.contains("closed a connection that reads no events")
     }
 
     pub(super) fn resident_bytes(&self) -> Result<u64> {

@@ -212,6 +212,8 @@ async fn serve_calls<R: Routes>(
         };
 
         if shared.account.tables.has_overgrown.get() && !shared.account.is_local.get() {
+            log::warn!(remote = shared.remote.map(|address| address.to_string());
+                "closing a connection, because no memory is left for its burst of calls; raise the memory limit");
             return close(&mut connection).await;
         }
         match next {

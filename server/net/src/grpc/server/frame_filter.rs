@@ -97,6 +97,7 @@ impl Scanner {
             let is_queued = matches!(kind, HEADERS | DATA);
             let is_long = (SHORT_PAYLOAD_BYTES_MAX + 1..=PAYLOAD_BYTES_MAX).contains(&payload_bytes(header));
             if is_queued && self.tables.has_enough_frames(is_long) {
+                self.tables.calls_wait(|| count_calls(&bytes[at..]));
                 self.is_held = true;
                 return (at, None);
             }
@@ -139,6 +140,16 @@ impl Scanner {
         self.tables.add_frame();
         self.skip_bytes = FRAME_HEADER_BYTES + SHORT_PAYLOAD_BYTES_MAX;
     }
+}
+
+/// The number of calls that begin in these frames.
+fn count_calls(mut frames: &[u8]) -> usize {
+    let mut calls = 0;
+    while let Some(header @ &[_, _, _, kind, ..]) = frames.first_chunk::<FRAME_HEADER_BYTES>() {
+        calls += usize::from(kind == HEADERS);
+        frames = frames.get(FRAME_HEADER_BYTES + payload_bytes(header)..).unwrap_or_default();
+    }
+    calls
 }
 
 fn payload_bytes(header: &[u8]) -> usize {

@@ -38,6 +38,8 @@ const SMALL_TABLES_BYTES_MAX: usize = 32 << 10;
 const FRUGAL_FRAMES_MAX: usize = 32;
 /// The same if the table must not grow at all. Its first size is four frames.
 const INITIAL_FRAMES_MAX: usize = 3;
+/// So many calls that wait for room in the table of frames are a burst. Fewer cost about as much as a single one.
+const BURST_CALLS_MIN: usize = 4;
 
 /// The entries in a table, and the most that it has had.
 #[derive(Debug, Default)]
@@ -65,7 +67,7 @@ pub(super) struct Tables {
     reset_streams_peak: Cell<usize>,
     pool: Arc<Pool>,
     memory: RefCell<Reservation>,
-    /// The tables have grown although no memory is left, so the connection must close. Thousands of idle clients can
+    /// The tables must grow although no memory is left, so the connection must close. Thousands of idle clients can
     /// become active between two reviews, and only the end of a connection frees its tables.
     pub(super) has_overgrown: Cell<bool>,
 }
@@ -199,6 +201,19 @@ impl Tables {
         self.frames.now.get() >= self.frames.peak.get().max(frames_max) && self.is_memory_scarce()
     }
 
+    /// Records that calls wait because h2 has enough frames. `count` is asked only if it matters.
+    ///
+    /// A first burst ends its connection while the process is about to be killed. Refusing the calls would not be
+    /// enough: that also fills buffers and tables, on each of thousands of connections.
+    pub(super) fn calls_wait(&self, count: impl FnOnce() -> usize) {
+        if lasting::is_critical(&self.pool)
+            && self.burst_bytes() < SMALL_TABLES_BYTES_MAX
+            && count() >= BURST_CALLS_MIN
+        {
+            self.has_overgrown.set(true);
+        }
+    }
+
     pub(super) fn is_memory_scarce(&self) -> bool {
         lasting::is_scarce(&self.pool)
     }
@@ -318,6 +333,21 @@ mod tests {
         burst(&busy, 60);
         burst(&bursting, 8);
         assert_eq!([quiet, busy, bursting].map(|tables| tables.has_overgrown.get()), [false, false, true]);
+    }
+
+    #[test]
+    fn only_a_first_burst_ends_a_connection_while_the_process_is_about_to_be_killed() {
+        let pool = Pool::new(1 << 20);
+        let [early, quiet, busy, bursting] = [(); 4].map(|()| Tables::new(&LastingHolder::new(&pool, None)));
+        drop(busy.add_responses(50));
+        early.calls_wait(|| 100);
+
+        lasting::set_critical(&pool, true);
+        quiet.calls_wait(|| 3);
+        busy.calls_wait(|| 100);
+        bursting.calls_wait(|| 4);
+        let are_closed = [early, quiet, busy, bursting].map(|tables| tables.has_overgrown.get());
+        assert_eq!(are_closed, [false, false, false, true]);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 mod audit;
 mod burst;
+mod crowd;
 mod fan_out;
 mod fast_writer;
 mod groups;
@@ -97,6 +98,7 @@ enum Load {
     UnreadValues,
     UnreadSwaps,
     Hashes,
+    CrowdedBursts,
 }
 
 impl Load {
@@ -154,6 +156,7 @@ impl Load {
             Load::UnreadValues => "thousands of unread responses with a large value",
             Load::UnreadSwaps => "unread previous values of short puts",
             Load::Hashes => "overlapping hashes beside a writer",
+            Load::CrowdedBursts => "thousands of clients each send a burst of gets",
             Load::TxnBurst => "bursts of transactions with many gets",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
@@ -200,6 +203,7 @@ impl Load {
                 Load::UnreadValues => burst::leave_values_unread(target, args.memory_mib).await,
                 Load::UnreadSwaps => fast_writer::leave_swaps_unread(target, args.memory_mib).await,
                 Load::Hashes => fast_writer::hash_often(target, args.memory_mib).await,
+                Load::CrowdedBursts => crowd::get_in_bursts(target, args.memory_mib).await,
                 Load::TxnBurst => burst::read_in_transactions(target, args.memory_mib).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
@@ -260,6 +264,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::UnreadValues,
         Load::UnreadSwaps,
         Load::Hashes,
+        Load::CrowdedBursts,
     ]);
 
     let mut failures = 0;

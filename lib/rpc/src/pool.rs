@@ -19,6 +19,9 @@ use crate::ledger::{LEASE_BYTES, Ledger};
 use crate::scope;
 use crate::slow_readers::SlowReaders;
 
+/// The part of a process's limit that is lasting memory. With its overdraft, this leaves room for the program, and for
+/// the smallest budget and cache.
+const LASTING_SIXTEENTHS: usize = 11;
 /// A minimum step takes up to 32 KiB with its buffers, so all turns together take a quarter of a pool's size.
 const BYTES_PER_STREAM_TURN: usize = 128 << 10;
 /// The beginning of a request takes up to 80 KiB with the buffers of TLS and HTTP/2, before it can be made to wait.
@@ -61,9 +64,13 @@ impl Pools {
 
     /// Resizes the pools for a process with this `limit`. The budget is sized for `usable` bytes.
     pub fn fit(&self, limit: usize, usable: usize) {
-        // With its overdraft, this leaves room for the program, and for the smallest budget and cache.
-        self.connections.set_limit(limit / 16 * 11);
+        self.connections.set_limit(limit / 16 * LASTING_SIXTEENTHS);
         self.budget().set_limit(Pools::budget_limit(usable));
+    }
+
+    /// The limit of the process for which the pools are sized.
+    pub fn memory_limit(&self) -> usize {
+        self.connections.limit() / LASTING_SIXTEENTHS * 16
     }
 
     /// The size of the budget for `usable` bytes.

@@ -21,6 +21,9 @@ use trilith_raft::{FOUNDING_TERM, Node};
 /// Warn when old readers pin at least this much of the file.
 const PINNED_WARNING_BYTES: u64 = 64 << 20;
 
+/// The memory of a replayed entry beside its data.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
+
 /// A checkpoint begins after this long without an entry. With timers of 0.1 s, that leaves it 0.6 s of the promised
 /// two seconds. A client that writes once a second causes none.
 const QUIET_TIME: Duration = Duration::from_millis(1300);
@@ -57,6 +60,9 @@ pub(crate) struct Checkpoints {
     optional_paid_until: Duration,
     /// Bytes of entries applied since then.
     applied_bytes: u64,
+    /// The memory of the entries applied since the last durable checkpoint, and the part that the running one covers.
+    replay_memory_bytes: usize,
+    covered_memory_bytes: usize,
     /// How much the log grew while the last completed checkpoint ran.
     overlap_bytes: u64,
     /// The store has changes that no full checkpoint covers.
@@ -80,6 +86,12 @@ impl Checkpoints {
 
     pub(crate) fn entry_applied(&mut self, bytes: usize) {
         self.applied_bytes += bytes as u64;
+        self.replay_memory_bytes += bytes + ENTRY_OVERHEAD_BYTES;
+    }
+
+    /// The memory that a restart needs for the applied entries that no durable checkpoint has.
+    pub(crate) fn replay_memory_bytes(&self) -> usize {
+        self.replay_memory_bytes
     }
 
     /// `term` is that of the last entry.
@@ -172,6 +184,7 @@ impl Checkpoints {
         (self.began_at, self.is_optional) = (now, kind == CheckpointKind::Optional);
         self.log_bytes_at_begin = log_bytes;
         self.applied_bytes = 0;
+        self.covered_memory_bytes = self.replay_memory_bytes;
         self.has_changed_members = false;
         self.unwritten_entry_at = None;
         // Only a full one is sure to write the index, and lets the file give up its room for copies.
@@ -189,6 +202,7 @@ impl Checkpoints {
         assert!(self.held.is_none(), "a checkpoint is written only after its release");
         self.warn_of_old_readers(store.pinned_bytes());
         self.overlap_bytes = self.replay_bytes(log_bytes);
+        self.replay_memory_bytes -= std::mem::take(&mut self.covered_memory_bytes);
         if self.is_optional {
             let from = self.optional_paid_until.max(self.began_at.saturating_sub(OPTIONAL_CREDIT_MAX));
             self.optional_paid_until = from + self.age(now) * OPTIONAL_TIME_DIVISOR;
@@ -204,6 +218,8 @@ impl Checkpoints {
     /// Forgets all unwritten changes: a store built from a snapshot is already durable.
     pub(super) fn store_replaced(&mut self) {
         (self.running, self.applied_bytes, self.dirty) = (None, 0, false);
+        self.replay_memory_bytes = 0;
+        self.covered_memory_bytes = 0;
         self.unwritten_entry_at = None;
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use trilith_member::config::Config;
 use trilith_member::service::kv;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::pool::Pools;
 use trilith_sim::{World, small_config};
 use trilith_state::apply::command::Command;
 use trilith_testkit::Rng;
@@ -13,6 +14,7 @@ use crate::messages::put;
 
 const KEYS: u64 = 100;
 const VALUE_BYTES: usize = 100_000;
+const MEMORY_BYTES: usize = 16 << 20;
 
 /// Gives a key a new value, and compacts the old one.
 fn rewrite(sim: &mut World, leader: u64, key: u64) {
@@ -50,31 +52,60 @@ fn a_follower_evicts_the_reader_whose_pages_its_checkpoint_needs() {
     assert_eq!(handle.root().view().revision(), 2 * KEYS as i64 + 1);
 }
 
-#[test]
-fn a_follower_whose_store_is_full_keeps_no_more_puts_than_its_budget() {
-    const BUDGET_BYTES: usize = 4 << 20;
+/// Returns a cluster, its leader and a follower. The log has room for all entries, as if it had a disk of its own.
+fn cluster_with_small_memory() -> (World, u64, u64) {
     let mut sim = World::empty(1, false);
     for number in 1..=3 {
         let config = Config {
-            memory_budget: BUDGET_BYTES,
+            pools: Pools::new(MEMORY_BYTES),
+            memory_budget: MEMORY_BYTES / 4,
             wal_segment_bytes: 32 << 20,
             scrub_interval: Duration::ZERO,
-            catchup_entries: 1000,
+            catchup_entries: 10_000,
             ..small_config(number, 3, 1)
         };
         sim.add(number, config);
     }
     let leader = sim.elect();
-    let follower = leader % 3 + 1;
-    let disk = &sim.members[&follower].disk;
+    (sim, leader, leader % 3 + 1)
+}
+
+fn fill_disk(sim: &World, number: u64) {
+    let disk = &sim.members[&number].disk;
     disk.set_limit(Some(disk.used()));
+}
+
+fn assert_catches_up_with_space(sim: &mut World, number: u64, revision: i64) {
+    sim.members[&number].disk.set_limit(None);
+    sim.run_for(Duration::from_secs(10));
+    sim.agree();
+    assert_eq!(sim.handle(number).root().view().revision(), revision);
+}
+
+#[test]
+fn a_follower_whose_store_is_full_keeps_no_more_changes_than_its_memory_allows() {
+    let (mut sim, leader, follower) = cluster_with_small_memory();
+    fill_disk(&sim, follower);
 
     (0..2 * KEYS).for_each(|key| rewrite(&mut sim, leader, key));
     let bytes = sim.handle(follower).reader().memory_bytes();
-    assert!((BUDGET_BYTES..BUDGET_BYTES / 2 * 3).contains(&bytes), "the store holds {bytes} bytes");
+    assert!((MEMORY_BYTES / 5..MEMORY_BYTES / 2).contains(&bytes), "the store holds {bytes} bytes");
 
-    sim.members[&follower].disk.set_limit(None);
-    sim.run_for(Duration::from_secs(10));
-    sim.agree();
-    assert_eq!(sim.handle(follower).root().view().revision(), 2 * KEYS as i64 + 1);
+    assert_catches_up_with_space(&mut sim, follower, 2 * KEYS as i64 + 1);
+}
+
+#[test]
+fn a_follower_whose_store_is_full_logs_no_more_entries_than_a_restart_can_hold() {
+    const REWRITTEN_KEYS: u64 = 20;
+    let (mut sim, leader, follower) = cluster_with_small_memory();
+    let index = sim.agree();
+    fill_disk(&sim, follower);
+
+    // The compactions keep the changes small.
+    (0..2 * KEYS).for_each(|round| rewrite(&mut sim, leader, round % REWRITTEN_KEYS));
+    let puts = (sim.handle(follower).status().last_index - index) / 2;
+    let bytes = puts as usize * VALUE_BYTES;
+    assert!((MEMORY_BYTES / 3..MEMORY_BYTES / 3 * 2).contains(&bytes), "the log has {bytes} bytes");
+
+    assert_catches_up_with_space(&mut sim, follower, 2 * KEYS as i64 + 1);
 }

@@ -141,6 +141,31 @@ fn a_new_leader_commits_the_entries_that_fill_its_follower() {
 }
 
 #[test]
+fn a_follower_at_its_bound_repeats_a_lost_acknowledgement() {
+    let (mut world, leader, [hung, down]) = cluster();
+    let index = world.agree();
+    // The fast quorum would tell the follower of the commit.
+    world.disable_fast_quorum(leader);
+    world.disable_fast_quorum(hung);
+    world.stop(down);
+    world.members[&hung].disk.set_sync_time(Duration::MAX);
+    let calls = start_puts(&mut world, leader, 400);
+    assert_is_at_its_bound(&world, hung, index);
+
+    world.isolated = vec![hung];
+    world.members[&hung].disk.set_sync_time(FAST_SYNC);
+    world.run_for(Duration::from_millis(300));
+    world.handle(hung).resize(MemorySizes {
+        memory_budget: BUDGET_BYTES / 2,
+        os_cache_bytes: u64::MAX,
+        raft_tail_bytes: 2 << 10,
+        checkpoint_log_bytes: 256 << 10,
+    });
+    world.isolated.clear();
+    assert_all_succeed(&mut world, calls);
+}
+
+#[test]
 fn a_paused_follower_completes_the_quorum_until_it_is_at_its_bound() {
     let (mut world, leader, [paused, down]) = cluster();
     let index = world.agree();

@@ -3,14 +3,10 @@
 //! They pile up behind a slow or paused applier, behind a log that hangs or is full, and at a leader that cannot
 //! commit. A member at its bound acknowledges entries only as fast as it applies and logs them, and the quorum may
 //! need it. So the bound grows with the memory.
-//!
-//! Entries also pile up as changes in a store whose disk is full, if the log has another one.
 
-use trilith_proto::raftpb::{Entry, EntryType, Message, MessageType};
-use trilith_state::apply::command;
+use trilith_proto::raftpb::{Message, MessageType};
 
 use super::replica::Replica;
-use crate::maintenance::pressure::{needs_space, releases_tombstones};
 
 /// The entries may take the memory budget divided by this.
 const BUDGET_DIVISOR: usize = 2;
@@ -28,27 +24,24 @@ pub(super) fn delays_proposals(replica: &mut Replica) -> bool {
     replica.stalls_writes() || is_full(replica)
 }
 
-/// Whether to drop a message because there is no memory for its entries. The leader sends them again.
-pub(super) fn must_drop(replica: &mut Replica, message: &Message) -> bool {
+/// Returns the part of a peer's message for which there is memory. The leader sends the other entries again.
+pub(super) fn admit(replica: &mut Replica, mut message: Message) -> Option<Message> {
+    if !lacks_memory_for(replica, &message) {
+        return Some(message);
+    }
+
+    // The commit of this member's entries may depend on an acknowledgement that was lost. Without new entries, the
+    // append repeats it. Otherwise silence is better, because an etcd leader answers it with the same entries at once.
+    let status = replica.node.status();
+    message.entries.retain(|entry| entry.index() <= status.last);
+    (status.commit < status.last && message.index() <= status.last).then_some(message)
+}
+
+fn lacks_memory_for(replica: &mut Replica, message: &Message) -> bool {
     if message.r#type() != MessageType::MsgApp || message.entries.is_empty() {
         return false;
     }
-    replica.stalls_writes()
-        || (is_full(replica) && can_shrink_without(replica, message))
-        || (is_store_stuck(replica) && message.entries.iter().any(|entry| adds_data(replica, entry)))
-}
-
-/// Whether changes that no checkpoint can write fill the budget. Deletes and compactions may still end that.
-fn is_store_stuck(replica: &Replica) -> bool {
-    replica.store.no_space() && replica.store.memory_bytes() >= replica.config.memory_budget
-}
-
-/// Whether a member with a full disk would have refused this entry's request.
-fn adds_data(replica: &Replica, entry: &Entry) -> bool {
-    let data = entry.data.clone().filter(|_| entry.r#type() == EntryType::EntryNormal);
-    let command = data.and_then(|data| command::decode(data).ok()?.command);
-    command
-        .is_some_and(|command| needs_space(&command) && !releases_tombstones(&command, replica.store.view()))
+    replica.stalls_writes() || (is_full(replica) && can_shrink_without(replica, message))
 }
 
 /// Entries that only wait for their commit may need this append: a new leader commits them with one of its own term.

@@ -427,8 +427,11 @@ fn handle_peer_event(replica: &mut Replica, proposer: &mut Proposer, event: Peer
     match event {
         PeerEvent::Message(message)
             if replica.maintenance.installer.is_premature(&message, &replica.node) => {}
-        PeerEvent::Message(message) if held_entries::must_drop(replica, &message) => {}
-        PeerEvent::Message(message) => proposer.deliver_or_hold(replica, message)?,
+        PeerEvent::Message(message) => {
+            if let Some(message) = held_entries::admit(replica, message) {
+                proposer.deliver_or_hold(replica, message)?;
+            }
+        }
         PeerEvent::Unreachable(id) => replica.node.report_unreachable(id),
         PeerEvent::Down(id) => replica.node.report_down(id),
         PeerEvent::SnapshotSent { to, delivered } => replica.snapshot_sent(to, delivered),

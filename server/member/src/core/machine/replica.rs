@@ -130,6 +130,18 @@ impl Replica {
         self.maintenance.memory.stalls_writes(&self.store) && !self.store.no_space()
     }
 
+    /// Whether committed entries must wait until a checkpoint has freed memory.
+    pub(super) fn stalls_apply(&self) -> bool {
+        if !self.store.no_space() {
+            return self.maintenance.memory.stalls_apply(&self.store);
+        }
+
+        // No checkpoint may fit without further deletes and compactions, so the wait begins as late as possible. The
+        // entries count too, because a restart holds them in memory beside their changes.
+        let bytes = self.store.memory_bytes() + self.maintenance.checkpoints.replay_memory_bytes();
+        bytes >= self.shared.pools.memory_limit() / 2
+    }
+
     /// Whether committed entries must wait for a checkpoint or shrinking on a full disk. Neither runs during an
     /// installation.
     pub(super) fn awaits_free_pages(&self) -> bool {

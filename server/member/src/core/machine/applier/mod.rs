@@ -91,13 +91,12 @@ impl Applier {
         self.queue.is_loading() && self.queue.bytes() > replica.config.raft_tail_bytes
     }
 
-    /// Whether committed entries wait for a repair, a long entry, memory or free pages. On a full disk, memory may
-    /// never come.
+    /// Whether committed entries wait for a repair, a long entry, memory or free pages.
     fn is_paused(&self, replica: &Replica) -> bool {
         self.stall.awaited_page().is_some()
             || replica.awaits_store()
             || self.long_entry.is_active()
-            || (replica.maintenance.memory.stalls_apply(&replica.store) && !replica.store.no_space())
+            || replica.stalls_apply()
             || replica.awaits_free_pages()
             || self.awaited_room_bytes.is_some_and(|bytes| replica.is_making_room(bytes))
     }

@@ -12,6 +12,9 @@ use super::source::{End, RETRY_DELAY};
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// After this many such refusals in a row, the clients learn of it. They must not take silence for a quiet range.
 pub(super) const REFUSALS_MAX: u32 = 5;
+/// The same for watchers that have received all events so far. Clients do not resume them, so they must outlast a
+/// burst of the member's other clients.
+const RESUMPTION_REFUSALS_MAX: u32 = 60;
 
 /// The attempts to keep one watch open.
 #[derive(Default)]
@@ -35,7 +38,8 @@ impl Retries {
             }
             End::Refused(admission) if admission.lacks_memory() => {
                 self.refusals += 1;
-                if self.refusals >= REFUSALS_MAX {
+                let refusals_max = if self.client.is_some() { REFUSALS_MAX } else { RESUMPTION_REFUSALS_MAX };
+                if self.refusals >= refusals_max {
                     log::warn!(
                         "cannot resume a watch: the member is short of memory; raise its memory limit"
                     );
@@ -58,5 +62,30 @@ impl Retries {
             Some(client) => _ = client.evict_dominant_other(),
             None => lasting::evict_largest(&memory::pools().connections),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+    use trilith_rpc::pool::Pool;
+    use trilith_rpc::status;
+
+    use super::super::source::Admission;
+    use super::*;
+
+    async fn seconds_until_it_gives_up(mut retries: Retries) -> u64 {
+        let cancel_reason = Some(status::TOO_MANY_REQUESTS.message.to_string());
+        let refusal = End::Refused(Admission { header: Default::default(), cancel_reason });
+        let start = Instant::now();
+        while retries.after(refusal.clone()).await.is_ok() {}
+        start.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn established_watchers_outlast_refusals_that_end_a_replay() {
+        let client = LastingHolder::new(&Pool::new(1 << 30), None);
+        assert_eq!(seconds_until_it_gives_up(Retries::for_client(client)).await, 4);
+        assert_eq!(seconds_until_it_gives_up(Retries::default()).await, 59);
     }
 }

@@ -7,8 +7,9 @@
 //! 1. Until seven eighths of the pool are used, nothing is refused.
 //! 2. Beyond that, the largest holders get nothing more. They keep what they have.
 //! 3. If smaller holders then fill the pool, the connections of the largest are closed.
+//! 4. If that is not enough, so are connections that have grown in a burst, since they come back smaller.
 //!
-//! Closing helps only if large holders have a good part of the pool. If leases or plain connections have filled it,
+//! Closing helps only if such holders have a good part of the pool. If leases or plain connections have filled it,
 //! no holder is evicted, and each may have a part of what is left.
 
 use std::net::SocketAddr;
@@ -150,6 +151,16 @@ pub fn set_critical(pool: &Pool, is_critical: bool) {
     pool.ledger.is_critical.store(is_critical, Relaxed);
 }
 
+/// Whether the process is close to its memory limit, whether or not clients are the cause.
+pub fn is_nearly_exhausted(pool: &Pool) -> bool {
+    pool.ledger.is_nearly_exhausted.load(Relaxed)
+}
+
+/// Sets [`is_nearly_exhausted`].
+pub fn set_nearly_exhausted(pool: &Pool, is_nearly_exhausted: bool) {
+    pool.ledger.is_nearly_exhausted.store(is_nearly_exhausted, Relaxed);
+}
+
 /// Whether the pool is overdrawn, and closing its large holders cannot help.
 pub fn is_exhausted_by_small_holders(pool: &Pool) -> bool {
     pool.headroom() == 0 && pool.ledger.largest_bytes().is_none()
@@ -158,9 +169,16 @@ pub fn is_exhausted_by_small_holders(pool: &Pool) -> bool {
 /// Finds the largest holders, and evicts them if the pool is full. Returns whether memory is about to become free.
 /// A server calls this several times a second.
 pub fn review(pool: &Pool) -> bool {
+    if !pool.is_short() {
+        return false;
+    }
+
     // The margin lets new clients connect between two reviews.
     let excess_bytes = pool.used().saturating_sub(pool.limit() / 32 * 31);
-    pool.is_short() && pool.ledger.review(excess_bytes, pool.limit() / 4)
+    let leaving_bytes = pool.ledger.review(excess_bytes, pool.limit() / 4);
+    let remaining_bytes = excess_bytes.saturating_sub(leaving_bytes);
+    let evicts_grown = remaining_bytes > 0 && pool.ledger.evict_grown(remaining_bytes, pool.limit() / 16);
+    leaving_bytes > 0 || evicts_grown
 }
 
 #[cfg(test)]
@@ -216,6 +234,28 @@ mod tests {
 
         assert_eq!(take(&established, 10).len(), 2);
         assert!(!is_evicted(&established));
+    }
+
+    #[test]
+    fn small_clients_that_have_grown_make_room_and_those_with_streams_go_last() {
+        const OVERHEAD_BYTES: usize = 16 << 10;
+        let pool = Pool::new(32 * MIB);
+        let watching = client(&pool);
+        let _stream = watching.charge(2 << 10);
+        let _tables = watching.charge_overhead(OVERHEAD_BYTES + 1);
+        let crowd = Vec::from_iter((0..512).map(|_| client(&pool)));
+        let _crowd_tables = Vec::from_iter(crowd.iter().map(|client| client.charge_overhead(OVERHEAD_BYTES)));
+        let evicted = || crowd.iter().filter(|client| is_evicted(client)).count();
+
+        let _connections = pool.charge(pool.limit() - pool.used());
+        assert!(review(&pool) && review(&pool));
+        assert_eq!(evicted() * OVERHEAD_BYTES, MIB);
+
+        // A sixteenth of the pool is tolerated.
+        let _flood = pool.charge(30 * MIB);
+        review(&pool);
+        assert_eq!(evicted(), 512 - 126);
+        assert!(!is_evicted(&watching));
     }
 
     #[test]

@@ -11,6 +11,8 @@ use tokio::sync::Notify;
 /// A client that keeps no more than this is never evicted. It is enough for a watch stream with a few watchers, and a
 /// stream of renewals.
 pub(crate) const SMALL_BYTES_MAX: usize = 24 << 10;
+/// A connection with more overhead than this has had a burst of over half a dozen calls.
+const ORDINARY_OVERHEAD_BYTES_MAX: usize = 8 << 10;
 
 /// The memory of a lease on the leader, with its place in the queue of expiries.
 pub(crate) const LEASE_BYTES: usize = 256;
@@ -37,6 +39,8 @@ pub(crate) struct Ledger {
     pub(crate) lease_bytes: AtomicUsize,
     /// See [`crate::lasting::is_critical`].
     pub(crate) is_critical: AtomicBool,
+    /// See [`crate::lasting::is_nearly_exhausted`].
+    pub(crate) is_nearly_exhausted: AtomicBool,
 }
 
 impl Ledger {
@@ -61,8 +65,8 @@ impl Ledger {
     }
 
     /// Evicts the largest clients until they free `excess_bytes`, or until the large ones together keep at most
-    /// `tolerated_bytes`. Returns whether any evicted client has yet to free its memory.
-    pub(crate) fn review(&self, excess_bytes: usize, tolerated_bytes: usize) -> bool {
+    /// `tolerated_bytes`. Returns the memory that evicted clients have yet to free.
+    pub(crate) fn review(&self, excess_bytes: usize, tolerated_bytes: usize) -> usize {
         let mut leaving_bytes = 0;
         let mut most_lease_bytes = 0;
         let mut large = Vec::new();
@@ -96,7 +100,35 @@ impl Ledger {
             leaving_bytes += held;
             large_bytes -= held;
         }
-        leaving_bytes > 0
+        leaving_bytes
+    }
+
+    /// Evicts clients whose connections have grown in a burst, until they free `excess_bytes`, or until the overhead
+    /// of the others is at most `tolerated_bytes`. Returns whether it has evicted any.
+    ///
+    /// Unlike watchers, that memory does not return with the client. Those that lose no stream or lease go first.
+    pub(crate) fn evict_grown(&self, excess_bytes: usize, tolerated_bytes: usize) -> bool {
+        let mut grown = Vec::new();
+        for entry in self.entries().iter().filter_map(Weak::upgrade) {
+            let overhead = entry.overhead.load(Relaxed);
+            if overhead > ORDINARY_OVERHEAD_BYTES_MAX && !entry.is_evicted.load(Relaxed) {
+                let has_state = entry.held.load(Relaxed) + entry.lease_bytes() > 0;
+                grown.push((has_state, overhead, entry));
+            }
+        }
+        grown.sort_unstable_by_key(|(has_state, overhead, _)| (*has_state, Reverse(*overhead)));
+
+        let grown_bytes: usize = grown.iter().map(|(_, overhead, _)| overhead).sum();
+        let wanted_bytes = excess_bytes.min(grown_bytes.saturating_sub(tolerated_bytes));
+        let mut freed_bytes = 0;
+        for (_, overhead, entry) in grown {
+            if freed_bytes >= wanted_bytes {
+                break;
+            }
+            entry.evict();
+            freed_bytes += overhead;
+        }
+        freed_bytes > 0
     }
 
     /// Evicts the largest client if it keeps more than `bytes_min`. Returns whether it does.

@@ -40,6 +40,8 @@ const FRUGAL_FRAMES_MAX: usize = 32;
 const INITIAL_FRAMES_MAX: usize = 3;
 /// So many calls that wait for room in the table of frames are a burst. Fewer cost about as much as a single one.
 const BURST_CALLS_MIN: usize = 4;
+/// The same for a client with open streams, whose watchers and leases suffer from a lost connection.
+const BURST_CALLS_BESIDE_STREAMS_MIN: usize = 32;
 
 /// The entries in a table, and the most that it has had.
 #[derive(Debug, Default)]
@@ -206,10 +208,13 @@ impl Tables {
     /// A first burst ends its connection while the process is about to be killed. Refusing the calls would not be
     /// enough: that also fills buffers and tables, on each of thousands of connections.
     pub(super) fn calls_wait(&self, count: impl FnOnce() -> usize) {
-        if lasting::is_critical(&self.pool)
-            && self.burst_bytes() < SMALL_TABLES_BYTES_MAX
-            && count() >= BURST_CALLS_MIN
-        {
+        if !lasting::is_critical(&self.pool) || self.burst_bytes() >= SMALL_TABLES_BYTES_MAX {
+            return;
+        }
+
+        let has_open_streams = self.streams.now.get() > self.calls.now.get() + self.responses.now.get();
+        let calls_min = if has_open_streams { BURST_CALLS_BESIDE_STREAMS_MIN } else { BURST_CALLS_MIN };
+        if count() >= calls_min {
             self.has_overgrown.set(true);
         }
     }
@@ -348,6 +353,20 @@ mod tests {
         bursting.calls_wait(|| 4);
         let are_closed = [early, quiet, busy, bursting].map(|tables| tables.has_overgrown.get());
         assert_eq!(are_closed, [false, false, false, true]);
+    }
+
+    #[test]
+    fn only_a_large_burst_ends_a_connection_with_open_streams() {
+        let pool = Pool::new(1 << 20);
+        let tables = Tables::new(&LastingHolder::new(&pool, None));
+        let _renewals = tables.add_stream();
+
+        lasting::set_critical(&pool, true);
+        let are_closed = [31, 32].map(|calls| {
+            tables.calls_wait(|| calls);
+            tables.has_overgrown.get()
+        });
+        assert_eq!(are_closed, [false, true]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Thousands of idle clients each send a burst of gets at the same moment.
+//! Thousands of idle clients each send a burst of calls at the same moment.
 //!
 //! The frames are encoded once and in advance. Real clients would share the cores with the member, and be too slow.
 
@@ -8,16 +8,20 @@ use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use trilith_proto::etcdserverpb::RangeRequest;
+use trilith_proto::etcdserverpb::{PutRequest, RangeRequest};
 use trilith_system::client::{frame, path};
 use trilith_system::{Result, eventually};
 
-use super::serve;
 use super::target::Target;
+use super::{BYSTANDER_TIMEOUT, serve};
 
 /// Nearly as many as the member admits.
-const CLIENTS_PER_MIB: u64 = 19;
+const GETTING_CLIENTS_PER_MIB: u64 = 19;
+const PUTTING_CLIENTS_PER_MIB: u64 = 17;
 const GETS_PER_CLIENT: u32 = 260;
+const PUTS_PER_CLIENT: u32 = 20;
+const VALUE_BYTES: usize = 3000;
+const NEWCOMERS: usize = 100;
 /// The member's memory peaks within the first seconds.
 const LOAD_TIME: Duration = Duration::from_secs(8);
 
@@ -34,35 +38,65 @@ const FIRST_DYNAMIC_INDEX: u8 = 62;
 
 /// The clients may be refused or disconnected.
 pub(super) async fn get_in_bursts(target: &Target, memory_mib: u64) -> Result<()> {
+    let (mut sockets, token) = connect(target, memory_mib * GETTING_CLIENTS_PER_MIB).await?;
+    let get = frame(&RangeRequest { key: "crowd".into(), ..Default::default() });
+    send_to_all(&mut sockets, &encode_calls(&token, path::RANGE, &get, GETS_PER_CLIENT)).await;
+
+    drop(sockets);
+    serve_new_client(target).await
+}
+
+/// The crowd stays connected afterwards. It must not keep out new clients, such as those that it has displaced.
+pub(super) async fn put_in_bursts(target: &Target, memory_mib: u64) -> Result<()> {
+    let (mut sockets, token) = connect(target, memory_mib * PUTTING_CLIENTS_PER_MIB).await?;
+    let put =
+        frame(&PutRequest { key: "crowd".into(), value: vec![0; VALUE_BYTES].into(), ..Default::default() });
+    send_to_all(&mut sockets, &encode_calls(&token, path::PUT, &put, PUTS_PER_CLIENT)).await;
+
+    serve_new_client(target).await?;
+    let mut newcomers = Vec::new();
+    for _ in 0..NEWCOMERS {
+        let mut client = target.dialer.connect(false).await?;
+        let get = RangeRequest { key: "crowd".into(), ..Default::default() };
+        timeout(BYSTANDER_TIMEOUT, client.call::<_, ()>(path::RANGE, &get)).await??;
+        newcomers.push(client);
+    }
+    Ok(())
+}
+
+/// Returns idle connections of HTTP/2, and a token.
+async fn connect(target: &Target, count: u64) -> Result<(Vec<TcpStream>, String)> {
     let mut sockets = Vec::new();
     let mut token = String::new();
-    for _ in 0..memory_mib * CLIENTS_PER_MIB {
+    for _ in 0..count {
         let mut socket;
         (socket, token) = target.dialer.socket_and_token().await?;
         socket.write_all(OPENING).await?;
         socket.read_u8().await?;
         sockets.push(socket);
     }
-
-    let burst = encode_gets(&token);
-    let send_and_read = async |mut socket: TcpStream| {
-        socket.write_all(&burst).await?;
-        copy(&mut socket, &mut sink()).await
-    };
-    let _ = timeout(LOAD_TIME, join_all(sockets.into_iter().map(send_and_read))).await;
-
-    eventually("a new client is served", async || {
-        Ok(serve(target.dialer.connect(false).await?).await.is_ok())
-    })
-    .await
+    Ok((sockets, token))
 }
 
-fn encode_gets(token: &str) -> Vec<u8> {
+async fn send_to_all(sockets: &mut [TcpStream], frames: &[u8]) {
+    let send_and_read = async |socket: &mut TcpStream| {
+        socket.write_all(frames).await?;
+        copy(socket, &mut sink()).await
+    };
+    let _ = timeout(LOAD_TIME, join_all(sockets.iter_mut().map(send_and_read))).await;
+}
+
+async fn serve_new_client(target: &Target) -> Result<()> {
+    let is_served = async || Ok(serve(target.dialer.connect(false).await?).await.is_ok());
+    timeout(BYSTANDER_TIMEOUT, eventually("a new client is served", is_served)).await?
+}
+
+fn encode_calls(token: &str, path: &str, request: &[u8], count: u32) -> Vec<u8> {
     let headers = [
         (":method", "POST"),
         (":scheme", "http"),
         (":authority", "member"),
-        (":path", path::RANGE),
+        (":path", path),
         ("content-type", "application/grpc"),
         ("te", "trailers"),
         ("token", token),
@@ -80,13 +114,12 @@ fn encode_gets(token: &str) -> Vec<u8> {
     let later_block =
         Vec::from_iter((0..headers.len() as u8).rev().map(|age| KNOWN_HEADER | (FIRST_DYNAMIC_INDEX + age)));
 
-    let request = frame(&RangeRequest { key: "crowd".into(), ..Default::default() });
     let mut frames = Vec::new();
-    for number in 0..GETS_PER_CLIENT {
+    for number in 0..count {
         let stream = 2 * number + 1;
         let block = if number == 0 { &first_block } else { &later_block };
         push_frame(&mut frames, HEADERS, END_HEADERS, stream, block);
-        push_frame(&mut frames, DATA, END_STREAM, stream, &request);
+        push_frame(&mut frames, DATA, END_STREAM, stream, request);
     }
     frames
 }

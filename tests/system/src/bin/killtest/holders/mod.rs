@@ -98,7 +98,8 @@ enum Load {
     UnreadValues,
     UnreadSwaps,
     Hashes,
-    CrowdedBursts,
+    CrowdedGets,
+    CrowdedPuts,
 }
 
 impl Load {
@@ -156,7 +157,8 @@ impl Load {
             Load::UnreadValues => "thousands of unread responses with a large value",
             Load::UnreadSwaps => "unread previous values of short puts",
             Load::Hashes => "overlapping hashes beside a writer",
-            Load::CrowdedBursts => "thousands of clients each send a burst of gets",
+            Load::CrowdedGets => "thousands of clients each send a burst of gets",
+            Load::CrowdedPuts => "thousands of clients each send a burst of puts, and stay",
             Load::TxnBurst => "bursts of transactions with many gets",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
@@ -203,7 +205,8 @@ impl Load {
                 Load::UnreadValues => burst::leave_values_unread(target, args.memory_mib).await,
                 Load::UnreadSwaps => fast_writer::leave_swaps_unread(target, args.memory_mib).await,
                 Load::Hashes => fast_writer::hash_often(target, args.memory_mib).await,
-                Load::CrowdedBursts => crowd::get_in_bursts(target, args.memory_mib).await,
+                Load::CrowdedGets => crowd::get_in_bursts(target, args.memory_mib).await,
+                Load::CrowdedPuts => crowd::put_in_bursts(target, args.memory_mib).await,
                 Load::TxnBurst => burst::read_in_transactions(target, args.memory_mib).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
@@ -264,7 +267,8 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::UnreadValues,
         Load::UnreadSwaps,
         Load::Hashes,
-        Load::CrowdedBursts,
+        Load::CrowdedGets,
+        Load::CrowdedPuts,
     ]);
 
     let mut failures = 0;

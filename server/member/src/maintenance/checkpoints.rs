@@ -18,11 +18,15 @@ use trilith_engine::{CheckpointJob, Store};
 use trilith_proto::raftpb::ConfState;
 use trilith_raft::{FOUNDING_TERM, Node};
 
+use crate::config::Config;
+
 /// Warn when old readers pin at least this much of the file.
 const PINNED_WARNING_BYTES: u64 = 64 << 20;
 
-/// The memory of a replayed entry beside its data.
-const ENTRY_OVERHEAD_BYTES: usize = 128;
+/// The memory of a replayed entry beside its data. A restart with a million short puts took 255 bytes for each.
+const ENTRY_OVERHEAD_BYTES: usize = 256;
+/// The entries that a restart replays may take the memory limit divided by this. A checkpoint begins at half of that.
+const REPLAY_MEMORY_DIVISOR: usize = 2;
 
 /// A checkpoint begins after this long without an entry. With timers of 0.1 s, that leaves it 0.6 s of the promised
 /// two seconds. A client that writes once a second causes none.
@@ -48,6 +52,7 @@ pub(crate) enum CheckpointKind {
 pub(crate) struct Checkpoints {
     interval: Duration,
     max_replay_bytes: u64,
+    max_replay_memory_bytes: usize,
     /// The conf state as of the running checkpoint.
     running: Option<ConfState>,
     /// The applied index and the job of the running checkpoint, while it waits for the log.
@@ -76,12 +81,15 @@ pub(crate) struct Checkpoints {
 }
 
 impl Checkpoints {
-    pub(super) fn new(interval: Duration, max_replay_bytes: u64) -> Checkpoints {
-        Checkpoints { interval, max_replay_bytes, ..Checkpoints::default() }
+    pub(super) fn new(config: &Config) -> Checkpoints {
+        let mut checkpoints = Checkpoints { interval: config.checkpoint_interval, ..Checkpoints::default() };
+        checkpoints.set_replay_limits(config.checkpoint_log_bytes, config.pools.memory_limit());
+        checkpoints
     }
 
-    pub(crate) fn set_replay_limit(&mut self, bytes: u64) {
-        self.max_replay_bytes = bytes;
+    pub(crate) fn set_replay_limits(&mut self, log_bytes: u64, memory_limit: usize) {
+        self.max_replay_bytes = log_bytes;
+        self.max_replay_memory_bytes = memory_limit / REPLAY_MEMORY_DIVISOR;
     }
 
     pub(crate) fn entry_applied(&mut self, bytes: usize) {
@@ -89,9 +97,10 @@ impl Checkpoints {
         self.replay_memory_bytes += bytes + ENTRY_OVERHEAD_BYTES;
     }
 
-    /// The memory that a restart needs for the applied entries that no durable checkpoint has.
-    pub(crate) fn replay_memory_bytes(&self) -> usize {
-        self.replay_memory_bytes
+    /// Whether a restart could hold no further entries that no durable checkpoint has. Compactions can keep the store's
+    /// unwritten changes small however many there are.
+    pub(crate) fn fills_memory_of_restart(&self) -> bool {
+        self.replay_memory_bytes >= self.max_replay_memory_bytes
     }
 
     /// `term` is that of the last entry.
@@ -118,7 +127,7 @@ impl Checkpoints {
         self.dirty
     }
 
-    pub(super) fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.running.is_some()
     }
 
@@ -151,8 +160,10 @@ impl Checkpoints {
     /// Whether a checkpoint must begin now to be durable before the replay limit is reached. Assumes that the log will
     /// grow as much during this checkpoint as during the last one.
     pub(super) fn nears_replay_limit(&self, log_bytes: u64) -> bool {
-        self.replay_bytes(log_bytes) + self.overlap_bytes.min(self.max_replay_bytes / 2)
-            >= self.max_replay_bytes
+        let expected_bytes = self.replay_bytes(log_bytes) + self.overlap_bytes.min(self.max_replay_bytes / 2);
+        // Short entries take several times as much memory as log.
+        expected_bytes >= self.max_replay_bytes
+            || self.replay_memory_bytes >= self.max_replay_memory_bytes / 2
     }
 
     /// How much a restart would replay on top of the latest checkpoint. `log_bytes` alone misses the entries that this

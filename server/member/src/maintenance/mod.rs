@@ -78,7 +78,7 @@ pub(crate) struct Maintenance {
 impl Maintenance {
     pub(crate) fn new(config: &Config) -> Maintenance {
         Maintenance {
-            checkpoints: Checkpoints::new(config.checkpoint_interval, config.checkpoint_log_bytes),
+            checkpoints: Checkpoints::new(config),
             compactor: Compactor::new(
                 config.compaction_batch,
                 config.compaction_pause,

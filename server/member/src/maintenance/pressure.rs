@@ -12,7 +12,7 @@
 //! Proposals wait once three quarters of the memory budget are unwritten, and committed entries once all of it is.
 //! Committed entries also wait before their changes outgrow the free pages of a file that cannot grow. A checkpoint
 //! that does not fit ends the responses that pin pages. If it still does not fit, further entries may free space.
-//! They then wait only once the unwritten entries and their changes take half of the process's memory.
+//! They then wait only once the process is about to run out of memory, or a restart could not replay them.
 
 use std::time::Duration;
 

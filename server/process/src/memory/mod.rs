@@ -113,6 +113,7 @@ pub fn follow(limit: u64) {
 
     let uncharged = inelastic.saturating_sub(lasting_bytes());
     correction().resize(correction_bytes(limit, &POOLS, uncharged, used));
+    lasting::set_nearly_exhausted(&POOLS.connections, is_nearly_exhausted(limit, used));
 
     let lease_bytes = POOLS.connections.limit().saturating_sub(POOLS.bytes_beside_leases());
     let connections = lasting_bytes().saturating_sub(lease_bytes);

@@ -5,12 +5,13 @@ use std::time::Duration;
 use trilith_member::config::Config;
 use trilith_member::service::kv;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::lasting;
 use trilith_rpc::pool::Pools;
 use trilith_sim::{World, small_config};
 use trilith_state::apply::command::Command;
 use trilith_testkit::Rng;
 
-use crate::messages::put;
+use crate::messages::{delete, put};
 
 const KEYS: u64 = 100;
 const VALUE_BYTES: usize = 100_000;
@@ -82,16 +83,10 @@ fn assert_catches_up_with_space(sim: &mut World, number: u64, revision: i64) {
     assert_eq!(sim.handle(number).root().view().revision(), revision);
 }
 
-#[test]
-fn a_follower_whose_store_is_full_keeps_no_more_changes_than_its_memory_allows() {
-    let (mut sim, leader, follower) = cluster_with_small_memory();
-    fill_disk(&sim, follower);
-
-    (0..2 * KEYS).for_each(|key| rewrite(&mut sim, leader, key));
-    let bytes = sim.handle(follower).reader().memory_bytes();
-    assert!((MEMORY_BYTES / 5..MEMORY_BYTES / 2).contains(&bytes), "the store holds {bytes} bytes");
-
-    assert_catches_up_with_space(&mut sim, follower, 2 * KEYS as i64 + 1);
+#[track_caller]
+fn assert_restart_can_hold(large_entries: u64) {
+    let bytes = large_entries as usize * VALUE_BYTES;
+    assert!((MEMORY_BYTES / 2..MEMORY_BYTES / 4 * 3).contains(&bytes), "the log has {bytes} bytes");
 }
 
 #[test]
@@ -103,9 +98,40 @@ fn a_follower_whose_store_is_full_logs_no_more_entries_than_a_restart_can_hold()
 
     // The compactions keep the changes small.
     (0..2 * KEYS).for_each(|round| rewrite(&mut sim, leader, round % REWRITTEN_KEYS));
-    let puts = (sim.handle(follower).status().last_index - index) / 2;
-    let bytes = puts as usize * VALUE_BYTES;
-    assert!((MEMORY_BYTES / 3..MEMORY_BYTES / 3 * 2).contains(&bytes), "the log has {bytes} bytes");
-
+    assert_restart_can_hold((sim.handle(follower).status().last_index - index) / 2);
     assert_catches_up_with_space(&mut sim, follower, 2 * KEYS as i64 + 1);
+}
+
+#[test]
+fn a_follower_whose_store_hangs_logs_no_more_entries_than_a_restart_can_hold() {
+    let (mut sim, leader, follower) = cluster_with_small_memory();
+    let index = sim.agree();
+    sim.members.get_mut(&follower).unwrap().disk_faults.sync_time = Duration::MAX;
+
+    // These entries change nothing, so the store's memory stops none.
+    let handle = sim.handle(leader);
+    let delete = Command::DeleteRange(delete(&"k".repeat(VALUE_BYTES), ""));
+    for _ in 0..2 * KEYS {
+        sim.run(handle.propose(&delete)).unwrap();
+        sim.run_for(Duration::from_millis(10));
+    }
+    assert_restart_can_hold(sim.handle(follower).status().last_index - index);
+
+    sim.members.get_mut(&follower).unwrap().disk_faults.sync_time = Duration::ZERO;
+    assert_eq!(sim.agree(), index + 2 * KEYS);
+}
+
+#[test]
+fn a_full_store_takes_changes_until_its_process_is_nearly_out_of_memory() {
+    const PUTS: u64 = 70;
+    let (mut sim, leader, follower) = cluster_with_small_memory();
+    let handle = sim.handle(follower);
+    fill_disk(&sim, follower);
+    (0..PUTS).for_each(|key| rewrite(&mut sim, leader, key));
+    assert_eq!(handle.root().view().revision(), PUTS as i64 + 1);
+
+    lasting::set_nearly_exhausted(&handle.pools().connections, true);
+    rewrite(&mut sim, leader, 0);
+    assert_eq!(handle.root().view().revision(), PUTS as i64 + 1);
+    assert_catches_up_with_space(&mut sim, follower, PUTS as i64 + 2);
 }

@@ -12,6 +12,7 @@ use trilith_engine::{CheckpointDone, Store, StoreError};
 use trilith_proto::etcdserverpb::AlarmType;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType, Message, MessageType, Snapshot, SnapshotMetadata};
 use trilith_raft::{Node, Output};
+use trilith_rpc::lasting;
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::alarm::Alarms;
 use trilith_state::apply::auth::{Auth, ROOT};
@@ -132,14 +133,14 @@ impl Replica {
 
     /// Whether committed entries must wait until a checkpoint has freed memory.
     pub(super) fn stalls_apply(&self) -> bool {
-        if !self.store.no_space() {
-            return self.maintenance.memory.stalls_apply(&self.store);
+        let checkpoints = &self.maintenance.checkpoints;
+        if self.store.no_space() {
+            // No checkpoint may fit without further deletes and compactions, so they go on for as long as they can.
+            return checkpoints.fills_memory_of_restart()
+                || lasting::is_nearly_exhausted(&self.shared.pools.connections);
         }
-
-        // No checkpoint may fit without further deletes and compactions, so the wait begins as late as possible. The
-        // entries count too, because a restart holds them in memory beside their changes.
-        let bytes = self.store.memory_bytes() + self.maintenance.checkpoints.replay_memory_bytes();
-        bytes >= self.shared.pools.memory_limit() / 2
+        self.maintenance.memory.stalls_apply(&self.store)
+            || (checkpoints.is_running() && checkpoints.fills_memory_of_restart())
     }
 
     /// Whether committed entries must wait for a checkpoint or shrinking on a full disk. Neither runs during an
@@ -273,7 +274,8 @@ impl Replica {
         self.store.resize(&storage::store_options(&self.config, &self.config.store_path()));
         self.node.set_tail_bytes(sizes.raft_tail_bytes);
         self.maintenance.memory.set_budget(sizes.memory_budget);
-        self.maintenance.checkpoints.set_replay_limit(sizes.checkpoint_log_bytes);
+        let memory_limit = self.shared.pools.memory_limit();
+        self.maintenance.checkpoints.set_replay_limits(sizes.checkpoint_log_bytes, memory_limit);
     }
 
     pub(super) fn begin_checkpoint(&mut self, kind: CheckpointKind) {

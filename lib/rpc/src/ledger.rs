@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tokio::sync::Notify;
 
-/// A client that keeps no more than this is never evicted. It is enough for a watch stream with a few watchers, and a
-/// stream of renewals.
+/// A client that keeps no more than this is no large holder. It is enough for a watch stream with a few watchers, and
+/// a stream of renewals.
 pub(crate) const SMALL_BYTES_MAX: usize = 24 << 10;
 /// A connection with more overhead than this has had a burst of over half a dozen calls.
 const ORDINARY_OVERHEAD_BYTES_MAX: usize = 8 << 10;

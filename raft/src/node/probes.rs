@@ -10,7 +10,7 @@ use super::Node;
 use crate::write_log::Log;
 
 impl<L: Log> Node<L> {
-    /// Passes a message to raft, and discards a probe that it repeats too soon. Raft tolerates the loss of any message.
+    /// Passes a message to raft, and discards a probe that it repeats too soon. Raft tolerates lost messages.
     pub(super) fn step_and_limit_probes(&mut self, message: Message) -> raft::Result<()> {
         let follower = message.from;
         let repeats_probe =

@@ -12,7 +12,8 @@
 //! Proposals wait once three quarters of the memory budget are unwritten, and committed entries once all of it is.
 //! Committed entries also wait before their changes outgrow the free pages of a file that cannot grow. A checkpoint
 //! that does not fit ends the responses that pin pages. If it still does not fit, further entries may free space.
-//! They then wait only once the process is about to run out of memory, or a restart could not replay them.
+//! They then wait only once the process is about to run out of memory, or a restart could not replay them. In the
+//! first case, compaction and shrinking wait too.
 
 use std::time::Duration;
 

@@ -135,3 +135,26 @@ fn a_full_store_takes_changes_until_its_process_is_nearly_out_of_memory() {
     assert_eq!(handle.root().view().revision(), PUTS as i64 + 1);
     assert_catches_up_with_space(&mut sim, follower, PUTS as i64 + 2);
 }
+
+#[test]
+fn a_compaction_of_a_full_store_waits_while_its_process_is_nearly_out_of_memory() {
+    const PUTS: u64 = 40;
+    let (mut sim, leader, follower) = cluster_with_small_memory();
+    let handle = sim.handle(follower);
+    fill_disk(&sim, follower);
+    (0..PUTS).for_each(|key| rewrite(&mut sim, leader, key));
+
+    // The compaction begins with a job.
+    sim.members.get_mut(&follower).unwrap().disk_faults.sync_time = Duration::MAX;
+    (0..PUTS / 2).for_each(|key| rewrite(&mut sim, leader, key));
+    let bytes_before = handle.reader().memory_bytes();
+    let removed_values = || bytes_before.saturating_sub(handle.reader().memory_bytes()) / VALUE_BYTES;
+    lasting::set_nearly_exhausted(&handle.pools().connections, true);
+    sim.members.get_mut(&follower).unwrap().disk_faults.sync_time = Duration::ZERO;
+    sim.run_for(Duration::from_secs(10));
+    assert_eq!(removed_values(), 0);
+
+    lasting::set_nearly_exhausted(&handle.pools().connections, false);
+    sim.run_for(Duration::from_secs(10));
+    assert!(removed_values() > 0);
+}

@@ -126,12 +126,12 @@ impl Core {
     /// Runs a slice of the compaction or of shrinking, if one is due. If it returns true, the caller must
     /// report the duration of the call to [`Core::record_slice_time`].
     pub fn run_slice(&mut self) -> Result<bool, Fatal> {
-        let now = self.replica.now;
-        let Replica { maintenance, store, shared, .. } = &mut self.replica;
-        if store.is_forked() {
+        if self.replica.stalls_slices() {
             return Ok(false);
         }
 
+        let now = self.replica.now;
+        let Replica { maintenance, store, shared, .. } = &mut self.replica;
         let removed = maintenance.compactor.remove_slice(now, store, &mut self.proposer.responses);
         let removed = removed.or_else(|error| maintenance.block_compaction(error, store).map(|()| false))?;
 

@@ -353,8 +353,9 @@ impl Core {
         }
 
         let timers = leadership.next_tick_at().min(self.housekeeping.due_at);
-        // Most maintenance waits while the store is forked.
-        maintenance.deadline(store, node).filter(|_| !store.is_forked()).map_or(timers, |at| at.min(timers))
+        // Most maintenance is done in slices.
+        let maintenance_at = maintenance.deadline(store, node).filter(|_| !self.replica.stalls_slices());
+        maintenance_at.map_or(timers, |at| at.min(timers))
     }
 
     /// Takes the output for the transport, if there is any.

@@ -136,11 +136,20 @@ impl Replica {
         let checkpoints = &self.maintenance.checkpoints;
         if self.store.no_space() {
             // No checkpoint may fit without further deletes and compactions, so they go on for as long as they can.
-            return checkpoints.fills_memory_of_restart()
-                || lasting::is_nearly_exhausted(&self.shared.pools.connections);
+            return checkpoints.fills_memory_of_restart() || self.lacks_space_and_memory();
         }
         self.maintenance.memory.stalls_apply(&self.store)
             || (checkpoints.is_running() && checkpoints.fills_memory_of_restart())
+    }
+
+    /// Whether a compaction and shrinking must not change the store now.
+    pub(super) fn stalls_slices(&self) -> bool {
+        self.store.is_forked() || self.lacks_space_and_memory()
+    }
+
+    /// Whether further changes, which no checkpoint can write, would get the process killed.
+    fn lacks_space_and_memory(&self) -> bool {
+        self.store.no_space() && lasting::is_nearly_exhausted(&self.shared.pools.connections)
     }
 
     /// Whether committed entries must wait for a checkpoint or shrinking on a full disk. Neither runs during an

@@ -7,7 +7,7 @@
 //! 1. Until seven eighths of the pool are used, nothing is refused.
 //! 2. Beyond that, the largest holders get nothing more. They keep what they have.
 //! 3. If smaller holders then fill the pool, the connections of the largest are closed.
-//! 4. If that is not enough, so are connections that have grown in a burst, since they come back smaller.
+//! 4. If that is not enough, so are connections that have grown with their calls, since they come back smaller.
 //!
 //! Closing helps only if such holders have a good part of the pool. If leases or plain connections have filled it,
 //! no holder is evicted, and each may have a part of what is left.
@@ -161,12 +161,17 @@ pub fn set_nearly_exhausted(pool: &Pool, is_nearly_exhausted: bool) {
     pool.ledger.is_nearly_exhausted.store(is_nearly_exhausted, Relaxed);
 }
 
+/// Records the part of the pool that the process was measured to use, but that no client is charged for.
+pub fn set_uncharged(pool: &Pool, bytes: usize) {
+    pool.ledger.uncharged_bytes.store(bytes, Relaxed);
+}
+
 /// Whether the pool is overdrawn, and closing its large holders cannot help.
 pub fn is_exhausted_by_small_holders(pool: &Pool) -> bool {
     pool.headroom() == 0 && pool.ledger.largest_bytes().is_none()
 }
 
-/// Finds the largest holders, and evicts them if the pool is full. Returns whether memory is about to become free.
+/// Finds the largest holders, and evicts them if the pool is full. Returns whether they are about to free memory.
 /// A server calls this several times a second.
 pub fn review(pool: &Pool) -> bool {
     if !pool.is_short() {
@@ -175,10 +180,16 @@ pub fn review(pool: &Pool) -> bool {
 
     // The margin lets new clients connect between two reviews.
     let excess_bytes = pool.used().saturating_sub(pool.limit() / 32 * 31);
-    let leaving_bytes = pool.ledger.review(excess_bytes, pool.limit() / 4);
-    let remaining_bytes = excess_bytes.saturating_sub(leaving_bytes);
-    let evicts_grown = remaining_bytes > 0 && pool.ledger.evict_grown(remaining_bytes, pool.limit() / 16);
-    leaving_bytes > 0 || evicts_grown
+    if pool.ledger.review(excess_bytes, pool.limit() / 4) {
+        return true;
+    }
+
+    // Small clients come back, so closing them pays only once new ones are about to wait. Without headroom, the server
+    // closes its newest connections instead, which also stops those that have yet to grow.
+    if pool.used() > pool.limit() / 128 * 127 && pool.headroom() > 0 {
+        pool.ledger.evict_grown(excess_bytes, pool.limit() / 16);
+    }
+    false
 }
 
 #[cfg(test)]
@@ -238,24 +249,40 @@ mod tests {
 
     #[test]
     fn small_clients_that_have_grown_make_room_and_those_with_streams_go_last() {
-        const OVERHEAD_BYTES: usize = 16 << 10;
         let pool = Pool::new(32 * MIB);
         let watching = client(&pool);
         let _stream = watching.charge(2 << 10);
-        let _tables = watching.charge_overhead(OVERHEAD_BYTES + 1);
-        let crowd = Vec::from_iter((0..512).map(|_| client(&pool)));
-        let _crowd_tables = Vec::from_iter(crowd.iter().map(|client| client.charge_overhead(OVERHEAD_BYTES)));
-        let evicted = || crowd.iter().filter(|client| is_evicted(client)).count();
+        let _tables = watching.charge_overhead(17 << 10);
+        let crowd = Vec::from_iter((0..300).map(|_| client(&pool)));
+        let _crowd_tables = Vec::from_iter(crowd.iter().map(|client| client.charge_overhead(16 << 10)));
+        let others_bytes = pool.used();
+        let mut connections = pool.charge(0);
+        let evicted_at = |used_mib: f64| {
+            connections.resize((used_mib * MIB as f64) as usize - others_bytes);
+            review(&pool);
+            crowd.iter().filter(|client| is_evicted(client)).count()
+        };
 
-        let _connections = pool.charge(pool.limit() - pool.used());
-        assert!(review(&pool) && review(&pool));
-        assert_eq!(evicted() * OVERHEAD_BYTES, MIB);
-
-        // A sixteenth of the pool is tolerated.
-        let _flood = pool.charge(30 * MIB);
-        review(&pool);
-        assert_eq!(evicted(), 512 - 126);
+        // The margin is 1 MiB. The sixteenth that is tolerated has room for 126 beside the watching client.
+        assert_eq!([31.5, 36.0, 32.0, 32.0, 35.5].map(evicted_at), [0, 0, 64, 64, 300 - 126]);
         assert!(!is_evicted(&watching));
+    }
+
+    #[test]
+    fn clients_that_have_made_calls_pay_for_uncharged_memory() {
+        let pool = Pool::new(32 * MIB);
+        let silent = Vec::from_iter((0..256).map(|_| client(&pool)));
+        let callers = Vec::from_iter((0..256).map(|_| client(&pool)));
+        let _tables = Vec::from_iter(callers.iter().map(|client| client.charge_overhead(1)));
+        let _connections = pool.charge(32 * MIB - pool.used());
+        review(&pool);
+        assert!(!callers.iter().any(is_evicted));
+
+        // Each has a share of 32 KiB, and a margin of 1 MiB must become free.
+        set_uncharged(&pool, 16 * MIB);
+        review(&pool);
+        let evicted = [silent, callers].map(|clients| clients.into_iter().filter(is_evicted).count());
+        assert_eq!(evicted, [0, 32]);
     }
 
     #[test]

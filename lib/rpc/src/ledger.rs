@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 /// A client that keeps no more than this is no large holder. It is enough for a watch stream with a few watchers, and
 /// a stream of renewals.
 pub(crate) const SMALL_BYTES_MAX: usize = 24 << 10;
-/// A connection with more overhead than this has had a burst of over half a dozen calls.
+/// A client with streams or leases keeps its connection with this much overhead, that of half a dozen calls at once.
 const ORDINARY_OVERHEAD_BYTES_MAX: usize = 8 << 10;
 
 /// The memory of a lease on the leader, with its place in the queue of expiries.
@@ -22,7 +22,7 @@ pub(crate) const LEASE_BYTES: usize = 256;
 pub(crate) struct Entry {
     pub(crate) address: Option<SocketAddr>,
     pub(crate) held: Arc<AtomicUsize>,
-    /// What only the end of the connection frees.
+    /// What only the end of the connection frees. It is 0 until the first call.
     pub(crate) overhead: Arc<AtomicUsize>,
     /// Each of the client's leases has a clone.
     pub(crate) leases: Arc<()>,
@@ -41,6 +41,8 @@ pub(crate) struct Ledger {
     pub(crate) is_critical: AtomicBool,
     /// See [`crate::lasting::is_nearly_exhausted`].
     pub(crate) is_nearly_exhausted: AtomicBool,
+    /// See [`crate::lasting::set_uncharged`].
+    pub(crate) uncharged_bytes: AtomicUsize,
 }
 
 impl Ledger {
@@ -65,17 +67,20 @@ impl Ledger {
     }
 
     /// Evicts the largest clients until they free `excess_bytes`, or until the large ones together keep at most
-    /// `tolerated_bytes`. Returns the memory that evicted clients have yet to free.
-    pub(crate) fn review(&self, excess_bytes: usize, tolerated_bytes: usize) -> usize {
+    /// `tolerated_bytes`. Returns whether any large client has been evicted, and has yet to free its memory.
+    pub(crate) fn review(&self, excess_bytes: usize, tolerated_bytes: usize) -> bool {
         let mut leaving_bytes = 0;
         let mut most_lease_bytes = 0;
         let mut large = Vec::new();
         for entry in self.entries().iter().filter_map(Weak::upgrade) {
             let held = entry.held.load(Relaxed) + entry.overhead.load(Relaxed);
             most_lease_bytes = most_lease_bytes.max(entry.lease_bytes());
+            if held <= SMALL_BYTES_MAX {
+                continue;
+            }
             if entry.is_evicted.load(Relaxed) {
                 leaving_bytes += held;
-            } else if held > SMALL_BYTES_MAX {
+            } else {
                 large.push((held, entry));
             }
         }
@@ -100,35 +105,46 @@ impl Ledger {
             leaving_bytes += held;
             large_bytes -= held;
         }
-        leaving_bytes
+        leaving_bytes > 0
     }
 
-    /// Evicts clients whose connections have grown in a burst, until they free `excess_bytes`, or until the overhead
-    /// of the others is at most `tolerated_bytes`. Returns whether it has evicted any.
+    /// Evicts clients whose connections have grown with their calls, until they free `excess_bytes`, or until the growth of
+    /// the others is at most `tolerated_bytes`.
     ///
-    /// Unlike watchers, that memory does not return with the client. Those that lose no stream or lease go first.
-    pub(crate) fn evict_grown(&self, excess_bytes: usize, tolerated_bytes: usize) -> bool {
+    /// Unlike watchers, that memory does not return with the client. Those that lose no stream, download or lease go
+    /// first.
+    pub(crate) fn evict_grown(&self, excess_bytes: usize, tolerated_bytes: usize) {
+        let entries = Vec::from_iter(self.entries().iter().filter_map(Weak::upgrade));
+        // Calls also leave grown buffers and gaps in the allocator's pages. Only their total is known.
+        let uncharged_share = self.uncharged_bytes.load(Relaxed) / entries.len().max(1);
+
         let mut grown = Vec::new();
-        for entry in self.entries().iter().filter_map(Weak::upgrade) {
+        for entry in entries {
             let overhead = entry.overhead.load(Relaxed);
-            if overhead > ORDINARY_OVERHEAD_BYTES_MAX && !entry.is_evicted.load(Relaxed) {
-                let has_state = entry.held.load(Relaxed) + entry.lease_bytes() > 0;
-                grown.push((has_state, overhead, entry));
+            let has_state = entry.held.load(Relaxed) + entry.lease_bytes() > 0;
+            let overhead_max = if has_state { ORDINARY_OVERHEAD_BYTES_MAX } else { 0 };
+            if overhead > overhead_max {
+                grown.push((has_state, overhead + uncharged_share, entry));
             }
         }
-        grown.sort_unstable_by_key(|(has_state, overhead, _)| (*has_state, Reverse(*overhead)));
+        // Those that are already leaving count first.
+        grown.sort_by_cached_key(|(has_state, growth, entry)| {
+            (!entry.is_evicted.load(Relaxed), *has_state, Reverse(*growth))
+        });
 
-        let grown_bytes: usize = grown.iter().map(|(_, overhead, _)| overhead).sum();
+        let grown_bytes: usize = grown.iter().map(|(_, growth, _)| growth).sum();
         let wanted_bytes = excess_bytes.min(grown_bytes.saturating_sub(tolerated_bytes));
         let mut freed_bytes = 0;
-        for (_, overhead, entry) in grown {
+        for (_, growth, entry) in grown {
             if freed_bytes >= wanted_bytes {
                 break;
             }
-            entry.evict();
-            freed_bytes += overhead;
+            entry.evict_with(
+                "closing a connection that has grown with its calls, because new clients need its memory; \
+                 raise the memory limit",
+            );
+            freed_bytes += growth;
         }
-        freed_bytes > 0
     }
 
     /// Evicts the largest client if it keeps more than `bytes_min`. Returns whether it does.
@@ -147,11 +163,16 @@ impl Entry {
     }
 
     pub(crate) fn evict(&self) {
+        self.evict_with(
+            "closing the connection that holds the most memory, because other clients need it; \
+             check that client for leaked watchers and streams, or raise the memory limit",
+        );
+    }
+
+    fn evict_with(&self, warning: &str) {
         if !self.is_evicted.swap(true, Relaxed) {
             let held = self.held.load(Relaxed) + self.overhead.load(Relaxed);
-            log::warn!(remote = self.remote().as_str(), "held-bytes" = held;
-                "closing the connection that holds the most memory, because other clients need it; \
-                 check that client for leaked watchers and streams, or raise the memory limit");
+            log::warn!(remote = self.remote().as_str(), "held-bytes" = held; "{warning}");
             self.eviction.notify_one();
         }
     }

@@ -112,7 +112,9 @@ pub fn follow(limit: u64) {
     }
 
     let uncharged = inelastic.saturating_sub(lasting_bytes());
-    correction().resize(correction_bytes(limit, &POOLS, uncharged, used));
+    let correction_bytes = correction_bytes(limit, &POOLS, uncharged, used);
+    correction().resize(correction_bytes);
+    lasting::set_uncharged(&POOLS.connections, correction_bytes);
     lasting::set_nearly_exhausted(&POOLS.connections, is_nearly_exhausted(limit, used));
 
     let lease_bytes = POOLS.connections.limit().saturating_sub(POOLS.bytes_beside_leases());

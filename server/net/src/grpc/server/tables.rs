@@ -256,7 +256,8 @@ impl Tables {
         let bytes = self.burst_bytes()
             + self.parts_peak.get() * PART_BYTES
             + self.reset_streams_peak.get() * STREAM_BYTES;
-        self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES));
+        // Any charge tells the ledger that the connection has made a call.
+        self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES).max(1));
     }
 
     fn burst_bytes(&self) -> usize {

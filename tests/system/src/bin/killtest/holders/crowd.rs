@@ -19,7 +19,8 @@ use super::{BYSTANDER_TIMEOUT, serve};
 const GETTING_CLIENTS_PER_MIB: u64 = 19;
 const PUTTING_CLIENTS_PER_MIB: u64 = 17;
 const GETS_PER_CLIENT: u32 = 260;
-const PUTS_PER_CLIENT: u32 = 20;
+/// So few leave much more memory than the member charges for them.
+const PUTS_PER_CLIENT: u32 = 4;
 const VALUE_BYTES: usize = 3000;
 const NEWCOMERS: usize = 100;
 /// The member's memory peaks within the first seconds.

@@ -131,9 +131,11 @@ fn a_full_store_takes_changes_until_its_process_is_nearly_out_of_memory() {
     assert_eq!(handle.root().view().revision(), PUTS as i64 + 1);
 
     lasting::set_nearly_exhausted(&handle.pools().connections, true);
-    rewrite(&mut sim, leader, 0);
+    let index = handle.status().last_index;
+    (0..10).for_each(|key| rewrite(&mut sim, leader, key));
     assert_eq!(handle.root().view().revision(), PUTS as i64 + 1);
-    assert_catches_up_with_space(&mut sim, follower, PUTS as i64 + 2);
+    assert_eq!(handle.status().last_index, index);
+    assert_catches_up_with_space(&mut sim, follower, PUTS as i64 + 11);
 }
 
 #[test]

@@ -16,7 +16,7 @@ const TAILS_MIN: usize = 4;
 fn is_full(replica: &Replica) -> bool {
     let config = &replica.config;
     let bytes_max = (config.memory_budget / BUDGET_DIVISOR).max(TAILS_MIN * config.raft_tail_bytes);
-    replica.node.held_bytes() > bytes_max
+    replica.node.held_bytes() > bytes_max || replica.lacks_space_and_memory()
 }
 
 /// Whether proposals must wait until there are fewer entries, or a checkpoint has freed memory.

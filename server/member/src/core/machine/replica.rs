@@ -148,7 +148,7 @@ impl Replica {
     }
 
     /// Whether further changes, which no checkpoint can write, would get the process killed.
-    fn lacks_space_and_memory(&self) -> bool {
+    pub(super) fn lacks_space_and_memory(&self) -> bool {
         self.store.no_space() && lasting::is_nearly_exhausted(&self.shared.pools.connections)
     }
 

@@ -68,6 +68,14 @@ impl LastingHolder {
         self.0.pool.charge(bytes).held_by(&self.0.entry.overhead)
     }
 
+    /// Records whether the client has calls in progress, apart from streams that stay open.
+    pub fn set_has_calls(&self, has_calls: bool) {
+        self.0.entry.has_calls.store(has_calls, Relaxed);
+        if has_calls {
+            self.0.entry.has_called.store(true, Relaxed);
+        }
+    }
+
     /// Whether the client may keep further bytes. If not, the caller must refuse its request.
     pub fn admits(&self, bytes: usize) -> bool {
         self.has_share(self.0.entry.held.load(Relaxed) + self.0.entry.lease_bytes(), bytes)
@@ -207,6 +215,14 @@ mod tests {
         holder
     }
 
+    /// A client that has made a call.
+    fn caller(pool: &Arc<Pool>) -> LastingHolder {
+        let holder = client(pool);
+        holder.set_has_calls(true);
+        holder.set_has_calls(false);
+        holder
+    }
+
     fn is_evicted(holder: &LastingHolder) -> bool {
         holder.0.entry.is_evicted.load(Relaxed)
     }
@@ -250,10 +266,10 @@ mod tests {
     #[test]
     fn small_clients_that_have_grown_make_room_and_those_with_streams_go_last() {
         let pool = Pool::new(32 * MIB);
-        let watching = client(&pool);
+        let watching = caller(&pool);
         let _stream = watching.charge(2 << 10);
         let _tables = watching.charge_overhead(17 << 10);
-        let crowd = Vec::from_iter((0..300).map(|_| client(&pool)));
+        let crowd = Vec::from_iter((0..300).map(|_| caller(&pool)));
         let _crowd_tables = Vec::from_iter(crowd.iter().map(|client| client.charge_overhead(16 << 10)));
         let others_bytes = pool.used();
         let mut connections = pool.charge(0);
@@ -269,20 +285,22 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_have_made_calls_pay_for_uncharged_memory() {
+    fn clients_between_two_calls_pay_for_uncharged_memory_even_with_a_stream() {
         let pool = Pool::new(32 * MIB);
-        let silent = Vec::from_iter((0..256).map(|_| client(&pool)));
-        let callers = Vec::from_iter((0..256).map(|_| client(&pool)));
-        let _tables = Vec::from_iter(callers.iter().map(|client| client.charge_overhead(1)));
+        let silent = Vec::from_iter((0..128).map(|_| client(&pool)));
+        let busy = Vec::from_iter((0..128).map(|_| caller(&pool)));
+        busy.iter().for_each(|client| client.set_has_calls(true));
+        let idle = Vec::from_iter((0..256).map(|_| caller(&pool)));
+        let _streams = Vec::from_iter(idle.iter().map(|client| client.charge(8 << 10)));
         let _connections = pool.charge(32 * MIB - pool.used());
         review(&pool);
-        assert!(!callers.iter().any(is_evicted));
+        assert!(!idle.iter().any(is_evicted));
 
         // Each has a share of 32 KiB, and a margin of 1 MiB must become free.
         set_uncharged(&pool, 16 * MIB);
         review(&pool);
-        let evicted = [silent, callers].map(|clients| clients.into_iter().filter(is_evicted).count());
-        assert_eq!(evicted, [0, 32]);
+        let evicted = [silent, busy, idle].map(|clients| clients.into_iter().filter(is_evicted).count());
+        assert_eq!(evicted, [0, 0, 32]);
     }
 
     #[test]

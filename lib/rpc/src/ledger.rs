@@ -11,8 +11,6 @@ use tokio::sync::Notify;
 /// A client that keeps no more than this is no large holder. It is enough for a watch stream with a few watchers, and
 /// a stream of renewals.
 pub(crate) const SMALL_BYTES_MAX: usize = 24 << 10;
-/// A client with streams or leases keeps its connection with this much overhead, that of half a dozen calls at once.
-const ORDINARY_OVERHEAD_BYTES_MAX: usize = 8 << 10;
 
 /// The memory of a lease on the leader, with its place in the queue of expiries.
 pub(crate) const LEASE_BYTES: usize = 256;
@@ -22,10 +20,13 @@ pub(crate) const LEASE_BYTES: usize = 256;
 pub(crate) struct Entry {
     pub(crate) address: Option<SocketAddr>,
     pub(crate) held: Arc<AtomicUsize>,
-    /// What only the end of the connection frees. It is 0 until the first call.
+    /// What only the end of the connection frees.
     pub(crate) overhead: Arc<AtomicUsize>,
     /// Each of the client's leases has a clone.
     pub(crate) leases: Arc<()>,
+    /// Whether a call is in progress, and whether one has ever been.
+    pub(crate) has_calls: AtomicBool,
+    pub(crate) has_called: AtomicBool,
     pub(crate) is_evicted: AtomicBool,
     pub(crate) eviction: Notify,
 }
@@ -111,8 +112,8 @@ impl Ledger {
     /// Evicts clients whose connections have grown with their calls, until they free `excess_bytes`, or until the growth of
     /// the others is at most `tolerated_bytes`.
     ///
-    /// Unlike watchers, that memory does not return with the client. Those that lose no stream, download or lease go
-    /// first.
+    /// Unlike watchers, that memory does not return with the client. Those that lose no stream or lease go first. A call
+    /// in progress, such as a snapshot, protects its connection.
     pub(crate) fn evict_grown(&self, excess_bytes: usize, tolerated_bytes: usize) {
         let entries = Vec::from_iter(self.entries().iter().filter_map(Weak::upgrade));
         // Calls also leave grown buffers and gaps in the allocator's pages. Only their total is known.
@@ -120,11 +121,10 @@ impl Ledger {
 
         let mut grown = Vec::new();
         for entry in entries {
-            let overhead = entry.overhead.load(Relaxed);
+            let growth = entry.overhead.load(Relaxed) + uncharged_share;
             let has_state = entry.held.load(Relaxed) + entry.lease_bytes() > 0;
-            let overhead_max = if has_state { ORDINARY_OVERHEAD_BYTES_MAX } else { 0 };
-            if overhead > overhead_max {
-                grown.push((has_state, overhead + uncharged_share, entry));
+            if growth > 0 && entry.has_called.load(Relaxed) && !entry.has_calls.load(Relaxed) {
+                grown.push((has_state, growth, entry));
             }
         }
         // Those that are already leaving count first.

@@ -67,9 +67,8 @@ fn is_filled_by_responses(budget: &Pool) -> bool {
 pub(super) struct LargeResponse {
     account: Rc<Account>,
     waiter: Waiter,
-    /// Set by the first chunk. Until then the response needs no window update, so its connection may pause. The
-    /// charge marks the connection as one that loses something if it is closed.
-    download: OnceCell<(Rc<()>, Reservation)>,
+    /// Set by the first chunk. Until then the response needs no window update, so its connection may pause.
+    download: OnceCell<Rc<()>>,
     backlog: Arc<Backlog>,
     total_bytes: Cell<usize>,
     last_chunk_bytes: Cell<usize>,
@@ -169,7 +168,7 @@ impl LargeResponse {
         chunk: &[Bytes],
         mut memory: Reservation,
     ) -> Result<(), h2::Error> {
-        self.download.get_or_init(|| (Rc::clone(&self.account.downloads), self.account.lasting.charge(1)));
+        self.download.get_or_init(|| Rc::clone(&self.account.downloads));
         let len = chunk.iter().map(Bytes::len).sum();
         self.total_bytes.update(|total| total + len);
         self.last_chunk_bytes.set(len);

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::time::Instant;
 use trilith_rpc::lasting::{self, LastingHolder};
-use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::pool::Reservation;
 
 use super::handlers::CALLS_PER_TURN_MAX;
 use super::resets::RecentResets;
@@ -67,7 +67,7 @@ pub(super) struct Tables {
     unended_streams: Cell<usize>,
     recent_resets: RefCell<RecentResets>,
     reset_streams_peak: Cell<usize>,
-    pool: Arc<Pool>,
+    holder: LastingHolder,
     memory: RefCell<Reservation>,
     /// The tables must grow although no memory is left, so the connection must close. Thousands of idle clients can
     /// become active between two reviews, and only the end of a connection frees its tables.
@@ -97,7 +97,7 @@ impl Tables {
             unended_streams: Cell::new(0),
             recent_resets: RefCell::default(),
             reset_streams_peak: Cell::new(0),
-            pool: Arc::clone(holder.pool()),
+            holder: holder.clone(),
             memory: RefCell::new(holder.charge_overhead(0)),
             has_overgrown: Cell::new(false),
         })
@@ -155,8 +155,14 @@ impl Tables {
     pub(super) fn add_call(self: &Rc<Tables>) -> Slots {
         self.raise(&self.streams, 1);
         self.raise(&self.calls, 1);
-        self.call_state.has_calls.store(true, Relaxed);
+        self.publish_calls();
         Slots { tables: Rc::clone(self), streams: 1, calls: 1, responses: 0 }
+    }
+
+    fn publish_calls(&self) {
+        let has_calls = self.calls.now.get() > 0;
+        self.call_state.has_calls.store(has_calls, Relaxed);
+        self.holder.set_has_calls(has_calls);
     }
 
     /// Counts responses that h2 cannot write yet.
@@ -198,7 +204,9 @@ impl Tables {
     /// Whether the next frame must wait for [`Tables::frames_taken`].
     pub(super) fn has_enough_frames(&self, is_long: bool) -> bool {
         // An upload needs no larger table. Refusals need one as calls do, so they alone would not stop a burst.
-        let must_not_grow = is_long || lasting::is_critical(&self.pool) || self.pool.has_outrun_measurement();
+        let must_not_grow = is_long
+            || lasting::is_critical(self.holder.pool())
+            || self.holder.pool().has_outrun_measurement();
         let frames_max = if must_not_grow { INITIAL_FRAMES_MAX } else { FRUGAL_FRAMES_MAX };
         self.frames.now.get() >= self.frames.peak.get().max(frames_max) && self.is_memory_scarce()
     }
@@ -208,7 +216,7 @@ impl Tables {
     /// A first burst ends its connection while the process is about to be killed. Refusing the calls would not be
     /// enough: that also fills buffers and tables, on each of thousands of connections.
     pub(super) fn calls_wait(&self, count: impl FnOnce() -> usize) {
-        if !lasting::is_critical(&self.pool) || self.burst_bytes() >= SMALL_TABLES_BYTES_MAX {
+        if !lasting::is_critical(self.holder.pool()) || self.burst_bytes() >= SMALL_TABLES_BYTES_MAX {
             return;
         }
 
@@ -220,7 +228,7 @@ impl Tables {
     }
 
     pub(super) fn is_memory_scarce(&self) -> bool {
-        lasting::is_scarce(&self.pool)
+        lasting::is_scarce(self.holder.pool())
     }
 
     pub(super) fn add_frame(&self) {
@@ -247,7 +255,7 @@ impl Tables {
         self.charge_peaks();
 
         let is_first_burst = (2 * INITIAL_BYTES..SMALL_TABLES_BYTES_MAX).contains(&self.burst_bytes());
-        if is_first_burst && lasting::is_exhausted_by_small_holders(&self.pool) {
+        if is_first_burst && lasting::is_exhausted_by_small_holders(self.holder.pool()) {
             self.has_overgrown.set(true);
         }
     }
@@ -256,8 +264,7 @@ impl Tables {
         let bytes = self.burst_bytes()
             + self.parts_peak.get() * PART_BYTES
             + self.reset_streams_peak.get() * STREAM_BYTES;
-        // Any charge tells the ledger that the connection has made a call.
-        self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES).max(1));
+        self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES));
     }
 
     fn burst_bytes(&self) -> usize {
@@ -274,13 +281,15 @@ impl Drop for Slots {
     fn drop(&mut self) {
         self.tables.streams.now.update(|now| now - self.streams);
         self.tables.calls.now.update(|now| now - self.calls);
-        self.tables.call_state.has_calls.store(self.tables.calls.now.get() > 0, Relaxed);
+        self.tables.publish_calls();
         self.tables.responses.now.update(|now| now - self.responses);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use trilith_rpc::pool::Pool;
+
     use super::*;
 
     #[test]

@@ -99,8 +99,12 @@ impl Checkpoints {
 
     /// Whether a restart could hold no further entries that no durable checkpoint has. Compactions can keep the store's
     /// unwritten changes small however many there are.
-    pub(crate) fn fills_memory_of_restart(&self) -> bool {
-        self.replay_memory_bytes >= self.max_replay_memory_bytes
+    ///
+    /// `stuck_bytes` are the changes that the restart could not write either. They always leave a quarter of the room,
+    /// since the compaction that frees them is an entry too.
+    pub(crate) fn fills_memory_of_restart(&self, stuck_bytes: usize) -> bool {
+        let room_bytes = self.max_replay_memory_bytes.saturating_sub(stuck_bytes);
+        self.replay_memory_bytes >= room_bytes.max(self.max_replay_memory_bytes / 4)
     }
 
     /// `term` is that of the last entry.

@@ -84,21 +84,28 @@ fn assert_catches_up_with_space(sim: &mut World, number: u64, revision: i64) {
 }
 
 #[track_caller]
-fn assert_restart_can_hold(large_entries: u64) {
+fn assert_restart_can_hold(large_entries: u64, stuck_bytes: usize) {
     let bytes = large_entries as usize * VALUE_BYTES;
-    assert!((MEMORY_BYTES / 2..MEMORY_BYTES / 4 * 3).contains(&bytes), "the log has {bytes} bytes");
+    let needed = bytes + stuck_bytes;
+    assert!((MEMORY_BYTES / 2..MEMORY_BYTES / 4 * 3).contains(&needed), "a restart needs {needed} bytes");
 }
 
 #[test]
 fn a_follower_whose_store_is_full_logs_no_more_entries_than_a_restart_can_hold() {
-    const REWRITTEN_KEYS: u64 = 20;
+    /// The file has room for about this many.
+    const RESERVED_VALUES: u64 = 20;
+    const REWRITTEN_KEYS: u64 = 45;
     let (mut sim, leader, follower) = cluster_with_small_memory();
-    let index = sim.agree();
+    let handle = sim.handle(follower);
     fill_disk(&sim, follower);
 
-    // The compactions keep the changes small.
-    (0..2 * KEYS).for_each(|round| rewrite(&mut sim, leader, round % REWRITTEN_KEYS));
-    assert_restart_can_hold((sim.handle(follower).status().last_index - index) / 2);
+    (0..RESERVED_VALUES).for_each(|key| rewrite(&mut sim, leader, key));
+    let written_index = sim.agree();
+
+    // The compactions keep the changes from growing.
+    (RESERVED_VALUES..2 * KEYS).for_each(|round| rewrite(&mut sim, leader, round % REWRITTEN_KEYS));
+    let puts = (handle.status().last_index - written_index) / 2;
+    assert_restart_can_hold(puts, handle.reader().memory_bytes());
     assert_catches_up_with_space(&mut sim, follower, 2 * KEYS as i64 + 1);
 }
 
@@ -115,7 +122,7 @@ fn a_follower_whose_store_hangs_logs_no_more_entries_than_a_restart_can_hold() {
         sim.run(handle.propose(&delete)).unwrap();
         sim.run_for(Duration::from_millis(10));
     }
-    assert_restart_can_hold(sim.handle(follower).status().last_index - index);
+    assert_restart_can_hold(sim.handle(follower).status().last_index - index, 0);
 
     sim.members.get_mut(&follower).unwrap().disk_faults.sync_time = Duration::ZERO;
     assert_eq!(sim.agree(), index + 2 * KEYS);
@@ -123,7 +130,7 @@ fn a_follower_whose_store_hangs_logs_no_more_entries_than_a_restart_can_hold() {
 
 #[test]
 fn a_full_store_takes_changes_until_its_process_is_nearly_out_of_memory() {
-    const PUTS: u64 = 70;
+    const PUTS: u64 = 35;
     let (mut sim, leader, follower) = cluster_with_small_memory();
     let handle = sim.handle(follower);
     fill_disk(&sim, follower);
@@ -140,7 +147,7 @@ fn a_full_store_takes_changes_until_its_process_is_nearly_out_of_memory() {
 
 #[test]
 fn a_compaction_of_a_full_store_waits_while_its_process_is_nearly_out_of_memory() {
-    const PUTS: u64 = 40;
+    const PUTS: u64 = 26;
     let (mut sim, leader, follower) = cluster_with_small_memory();
     let handle = sim.handle(follower);
     fill_disk(&sim, follower);

@@ -25,8 +25,9 @@ const PINNED_WARNING_BYTES: u64 = 64 << 20;
 
 /// The memory of a replayed entry beside its data. A restart with a million short puts took 255 bytes for each.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// The entries that a restart replays may take the memory limit divided by this. A checkpoint begins at half of that.
-const REPLAY_MEMORY_DIVISOR: usize = 2;
+/// The applied entries that a restart replays may take the memory limit divided by this. It also holds their changes,
+/// and the entries that were not applied. A checkpoint begins at half of that.
+const REPLAY_MEMORY_DIVISOR: usize = 3;
 
 /// A checkpoint begins after this long without an entry. With timers of 0.1 s, that leaves it 0.6 s of the promised
 /// two seconds. A client that writes once a second causes none.
@@ -99,12 +100,8 @@ impl Checkpoints {
 
     /// Whether a restart could hold no further entries that no durable checkpoint has. Compactions can keep the store's
     /// unwritten changes small however many there are.
-    ///
-    /// `stuck_bytes` are the changes that the restart could not write either. They always leave a quarter of the room,
-    /// since the compaction that frees them is an entry too.
-    pub(crate) fn fills_memory_of_restart(&self, stuck_bytes: usize) -> bool {
-        let room_bytes = self.max_replay_memory_bytes.saturating_sub(stuck_bytes);
-        self.replay_memory_bytes >= room_bytes.max(self.max_replay_memory_bytes / 4)
+    pub(crate) fn fills_memory_of_restart(&self) -> bool {
+        self.replay_memory_bytes >= self.max_replay_memory_bytes
     }
 
     /// `term` is that of the last entry.

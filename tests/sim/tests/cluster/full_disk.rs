@@ -84,10 +84,9 @@ fn assert_catches_up_with_space(sim: &mut World, number: u64, revision: i64) {
 }
 
 #[track_caller]
-fn assert_restart_can_hold(large_entries: u64, stuck_bytes: usize) {
+fn assert_restart_can_hold(large_entries: u64) {
     let bytes = large_entries as usize * VALUE_BYTES;
-    let needed = bytes + stuck_bytes;
-    assert!((MEMORY_BYTES / 2..MEMORY_BYTES / 4 * 3).contains(&needed), "a restart needs {needed} bytes");
+    assert!((MEMORY_BYTES / 3..MEMORY_BYTES / 2).contains(&bytes), "a restart needs {bytes} bytes");
 }
 
 #[test]
@@ -105,7 +104,7 @@ fn a_follower_whose_store_is_full_logs_no_more_entries_than_a_restart_can_hold()
     // The compactions keep the changes from growing.
     (RESERVED_VALUES..2 * KEYS).for_each(|round| rewrite(&mut sim, leader, round % REWRITTEN_KEYS));
     let puts = (handle.status().last_index - written_index) / 2;
-    assert_restart_can_hold(puts, handle.reader().memory_bytes());
+    assert_restart_can_hold(puts);
     assert_catches_up_with_space(&mut sim, follower, 2 * KEYS as i64 + 1);
 }
 
@@ -122,7 +121,7 @@ fn a_follower_whose_store_hangs_logs_no_more_entries_than_a_restart_can_hold() {
         sim.run(handle.propose(&delete)).unwrap();
         sim.run_for(Duration::from_millis(10));
     }
-    assert_restart_can_hold(sim.handle(follower).status().last_index - index, 0);
+    assert_restart_can_hold(sim.handle(follower).status().last_index - index);
 
     sim.members.get_mut(&follower).unwrap().disk_faults.sync_time = Duration::ZERO;
     assert_eq!(sim.agree(), index + 2 * KEYS);

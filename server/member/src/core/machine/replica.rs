@@ -136,11 +136,10 @@ impl Replica {
         let checkpoints = &self.maintenance.checkpoints;
         if self.store.no_space() {
             // No checkpoint may fit without further deletes and compactions, so they go on for as long as they can.
-            return checkpoints.fills_memory_of_restart(self.store.memory_bytes())
-                || self.lacks_space_and_memory();
+            return checkpoints.fills_memory_of_restart() || self.lacks_space_and_memory();
         }
         self.maintenance.memory.stalls_apply(&self.store)
-            || (checkpoints.is_running() && checkpoints.fills_memory_of_restart(0))
+            || (checkpoints.is_running() && checkpoints.fills_memory_of_restart())
     }
 
     /// Whether a compaction and shrinking must not change the store now.

@@ -7,7 +7,7 @@
 //! 1. Until seven eighths of the pool are used, nothing is refused.
 //! 2. Beyond that, the largest holders get nothing more. They keep what they have.
 //! 3. If smaller holders then fill the pool, the connections of the largest are closed.
-//! 4. If that is not enough, so are connections that have grown with their calls, since they come back smaller.
+//! 4. If that is not enough, so are idle connections that have grown with their calls: they come back smaller.
 //!
 //! Closing helps only if such holders have a good part of the pool. If leases or plain connections have filled it,
 //! no holder is evicted, and each may have a part of what is left.
@@ -264,11 +264,8 @@ mod tests {
     }
 
     #[test]
-    fn small_clients_that_have_grown_make_room_and_those_with_streams_go_last() {
+    fn small_clients_that_have_grown_make_room_while_new_ones_wait() {
         let pool = Pool::new(32 * MIB);
-        let watching = caller(&pool);
-        let _stream = watching.charge(2 << 10);
-        let _tables = watching.charge_overhead(17 << 10);
         let crowd = Vec::from_iter((0..300).map(|_| caller(&pool)));
         let _crowd_tables = Vec::from_iter(crowd.iter().map(|client| client.charge_overhead(16 << 10)));
         let others_bytes = pool.used();
@@ -279,19 +276,19 @@ mod tests {
             crowd.iter().filter(|client| is_evicted(client)).count()
         };
 
-        // The margin is 1 MiB. The sixteenth that is tolerated has room for 126 beside the watching client.
-        assert_eq!([31.5, 36.0, 32.0, 32.0, 35.5].map(evicted_at), [0, 0, 64, 64, 300 - 126]);
-        assert!(!is_evicted(&watching));
+        // The margin is 1 MiB. The sixteenth that is tolerated has room for 128.
+        assert_eq!([31.5, 36.0, 32.0, 32.0, 35.5].map(evicted_at), [0, 0, 64, 64, 300 - 128]);
     }
 
     #[test]
-    fn clients_between_two_calls_pay_for_uncharged_memory_even_with_a_stream() {
+    fn only_clients_with_nothing_to_lose_pay_for_uncharged_memory() {
         let pool = Pool::new(32 * MIB);
-        let silent = Vec::from_iter((0..128).map(|_| client(&pool)));
-        let busy = Vec::from_iter((0..128).map(|_| caller(&pool)));
-        busy.iter().for_each(|client| client.set_has_calls(true));
+        let silent = Vec::from_iter((0..64).map(|_| client(&pool)));
+        let [busy, watching, leasing] = [(); 3].map(|()| Vec::from_iter((0..64).map(|_| caller(&pool))));
         let idle = Vec::from_iter((0..256).map(|_| caller(&pool)));
-        let _streams = Vec::from_iter(idle.iter().map(|client| client.charge(8 << 10)));
+        busy.iter().for_each(|client| client.set_has_calls(true));
+        let _streams = Vec::from_iter(watching.iter().map(|client| client.charge(8 << 10)));
+        let _leases = Vec::from_iter(leasing.iter().map(|client| client.admit_lease(0)));
         let _connections = pool.charge(32 * MIB - pool.used());
         review(&pool);
         assert!(!idle.iter().any(is_evicted));
@@ -299,8 +296,8 @@ mod tests {
         // Each has a share of 32 KiB, and a margin of 1 MiB must become free.
         set_uncharged(&pool, 16 * MIB);
         review(&pool);
-        let evicted = [silent, busy, idle].map(|clients| clients.into_iter().filter(is_evicted).count());
-        assert_eq!(evicted, [0, 0, 32]);
+        let groups = [silent, busy, watching, leasing, idle];
+        assert_eq!(groups.map(|clients| clients.into_iter().filter(is_evicted).count()), [0, 0, 0, 0, 32]);
     }
 
     #[test]

@@ -109,11 +109,8 @@ impl Ledger {
         leaving_bytes > 0
     }
 
-    /// Evicts clients whose connections have grown with their calls, until they free `excess_bytes`, or until the growth of
-    /// the others is at most `tolerated_bytes`.
-    ///
-    /// Unlike watchers, that memory does not return with the client. Those that lose no stream or lease go first. A call
-    /// in progress, such as a snapshot, protects its connection.
+    /// Evicts idle clients whose connections have grown with their calls, until they free `excess_bytes`, or until the
+    /// growth of the others is at most `tolerated_bytes`. That memory does not return with the client.
     pub(crate) fn evict_grown(&self, excess_bytes: usize, tolerated_bytes: usize) {
         let entries = Vec::from_iter(self.entries().iter().filter_map(Weak::upgrade));
         // Calls also leave grown buffers and gaps in the allocator's pages. Only their total is known.
@@ -121,26 +118,22 @@ impl Ledger {
 
         let mut grown = Vec::new();
         for entry in entries {
-            let growth = entry.overhead.load(Relaxed) + uncharged_share;
-            let has_state = entry.held.load(Relaxed) + entry.lease_bytes() > 0;
-            if growth > 0 && entry.has_called.load(Relaxed) && !entry.has_calls.load(Relaxed) {
-                grown.push((has_state, growth, entry));
+            if entry.has_called.load(Relaxed) && entry.has_nothing_to_lose() {
+                grown.push((entry.overhead.load(Relaxed) + uncharged_share, entry));
             }
         }
         // Those that are already leaving count first.
-        grown.sort_by_cached_key(|(has_state, growth, entry)| {
-            (!entry.is_evicted.load(Relaxed), *has_state, Reverse(*growth))
-        });
+        grown.sort_by_cached_key(|(growth, entry)| (!entry.is_evicted.load(Relaxed), Reverse(*growth)));
 
-        let grown_bytes: usize = grown.iter().map(|(_, growth, _)| growth).sum();
+        let grown_bytes: usize = grown.iter().map(|(growth, _)| growth).sum();
         let wanted_bytes = excess_bytes.min(grown_bytes.saturating_sub(tolerated_bytes));
         let mut freed_bytes = 0;
-        for (_, growth, entry) in grown {
+        for (growth, entry) in grown {
             if freed_bytes >= wanted_bytes {
                 break;
             }
             entry.evict_with(
-                "closing a connection that has grown with its calls, because new clients need its memory; \
+                "closing an idle connection that has grown with its calls, because new clients need its memory; \
                  raise the memory limit",
             );
             freed_bytes += growth;
@@ -160,6 +153,12 @@ impl Ledger {
 impl Entry {
     pub(crate) fn lease_bytes(&self) -> usize {
         (Arc::strong_count(&self.leases) - 1) * LEASE_BYTES
+    }
+
+    /// Whether the client has no call, stream or lease. A lost connection can end a quiet watcher for good, and a
+    /// client that cannot come back in time loses its leases.
+    fn has_nothing_to_lose(&self) -> bool {
+        !self.has_calls.load(Relaxed) && self.held.load(Relaxed) == 0 && self.lease_bytes() == 0
     }
 
     pub(crate) fn evict(&self) {

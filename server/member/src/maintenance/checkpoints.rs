@@ -98,6 +98,10 @@ impl Checkpoints {
         self.replay_memory_bytes += bytes + ENTRY_OVERHEAD_BYTES;
     }
 
+    pub(crate) fn replay_memory_bytes(&self) -> usize {
+        self.replay_memory_bytes
+    }
+
     /// Whether a restart could hold no further entries that no durable checkpoint has. Compactions can keep the store's
     /// unwritten changes small however many there are.
     pub(crate) fn fills_memory_of_restart(&self) -> bool {

@@ -12,11 +12,15 @@ use super::replica::Replica;
 const BUDGET_DIVISOR: usize = 2;
 /// They may always take this many times the log's tail. That exceeds the writes that members have in flight.
 const TAILS_MIN: usize = 4;
+/// A restart needs this much more for an entry than raft does later.
+const RESTART_BYTES_PER_ENTRY: usize = 128;
 
 fn is_full(replica: &Replica) -> bool {
     let config = &replica.config;
     let bytes_max = (config.memory_budget / BUDGET_DIVISOR).max(TAILS_MIN * config.raft_tail_bytes);
-    replica.node.held_bytes() > bytes_max || replica.lacks_space_and_memory()
+    let status = replica.node.status();
+    let restart_bytes = status.last.saturating_sub(status.applied) as usize * RESTART_BYTES_PER_ENTRY;
+    replica.node.held_bytes() + restart_bytes > bytes_max || replica.lacks_space_and_memory()
 }
 
 /// Whether proposals must wait until there are fewer entries, or a checkpoint has freed memory.

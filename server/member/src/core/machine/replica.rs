@@ -138,8 +138,11 @@ impl Replica {
             // No checkpoint may fit without further deletes and compactions, so they go on for as long as they can.
             return checkpoints.fills_memory_of_restart() || self.lacks_space_and_memory();
         }
+
+        // Ordinary puts must meet the bound on proposals first, since that one delays no read.
+        let exceeds_budget = checkpoints.replay_memory_bytes() >= self.config.memory_budget;
         self.maintenance.memory.stalls_apply(&self.store)
-            || (checkpoints.is_running() && checkpoints.fills_memory_of_restart())
+            || (checkpoints.is_running() && checkpoints.fills_memory_of_restart() && exceeds_budget)
     }
 
     /// Whether a compaction and shrinking must not change the store now.

@@ -68,6 +68,11 @@ impl LastingHolder {
         self.0.pool.charge(bytes).held_by(&self.0.entry.overhead)
     }
 
+    /// Whether the client has streams or leases, which suffer from a lost connection.
+    pub fn has_state(&self) -> bool {
+        self.0.entry.has_state()
+    }
+
     /// Records whether the client has calls in progress, apart from streams that stay open.
     pub fn set_has_calls(&self, has_calls: bool) {
         self.0.entry.has_calls.store(has_calls, Relaxed);
@@ -179,7 +184,7 @@ pub fn is_exhausted_by_small_holders(pool: &Pool) -> bool {
     pool.headroom() == 0 && pool.ledger.largest_bytes().is_none()
 }
 
-/// Finds the largest holders, and evicts them if the pool is full. Returns whether they are about to free memory.
+/// Finds the largest holders, and evicts them if the pool is full. Returns whether that is about to relieve it.
 /// A server calls this several times a second.
 pub fn review(pool: &Pool) -> bool {
     if !pool.is_short() {
@@ -188,7 +193,8 @@ pub fn review(pool: &Pool) -> bool {
 
     // The margin lets new clients connect between two reviews.
     let excess_bytes = pool.used().saturating_sub(pool.limit() / 32 * 31);
-    if pool.ledger.review(excess_bytes, pool.limit() / 4) {
+    // A trickle of evictions relieves nothing, and must not keep the server from closing other connections.
+    if pool.ledger.review(excess_bytes, pool.limit() / 4) > excess_bytes / 2 {
         return true;
     }
 
@@ -298,6 +304,24 @@ mod tests {
         review(&pool);
         let groups = [silent, busy, watching, leasing, idle];
         assert_eq!(groups.map(|clients| clients.into_iter().filter(is_evicted).count()), [0, 0, 0, 0, 32]);
+    }
+
+    #[test]
+    fn an_ordinary_burst_evicts_no_working_client_beside_leaked_connections() {
+        let pool = Pool::new(32 * MIB);
+        let working = Vec::from_iter((0..400).map(|_| client(&pool)));
+        let _streams = Vec::from_iter(working.iter().map(|client| client.charge(14 << 10)));
+        let _tables = Vec::from_iter(working.iter().map(|client| client.charge_overhead(18 << 10)));
+        let _connections = pool.charge(32 * MIB - pool.used());
+        let evicted = || {
+            review(&pool);
+            working.iter().filter(|client| is_evicted(client)).count()
+        };
+
+        let leaked = Vec::from_iter((0..100).map(|_| client(&pool)));
+        assert_eq!(evicted(), 0);
+        drop(leaked);
+        assert_eq!(evicted(), 32);
     }
 
     #[test]

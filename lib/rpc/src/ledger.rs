@@ -11,6 +11,8 @@ use tokio::sync::Notify;
 /// A client that keeps no more than this is no large holder. It is enough for a watch stream with a few watchers, and
 /// a stream of renewals.
 pub(crate) const SMALL_BYTES_MAX: usize = 24 << 10;
+/// The memory of an idle connection. A burst of twenty calls leaves about as much again.
+const CONNECTION_BYTES: usize = 32 << 10;
 
 /// The memory of a lease on the leader, with its place in the queue of expiries.
 pub(crate) const LEASE_BYTES: usize = 256;
@@ -68,13 +70,20 @@ impl Ledger {
     }
 
     /// Evicts the largest clients until they free `excess_bytes`, or until the large ones together keep at most
-    /// `tolerated_bytes`. Returns whether any large client has been evicted, and has yet to free its memory.
-    pub(crate) fn review(&self, excess_bytes: usize, tolerated_bytes: usize) -> bool {
+    /// `tolerated_bytes`. Returns the memory that evicted large clients have yet to free.
+    pub(crate) fn review(&self, excess_bytes: usize, tolerated_bytes: usize) -> usize {
+        let entries = Vec::from_iter(self.entries().iter().filter_map(Weak::upgrade));
+        // Many connections without state may be one program's leak, and the server sheds those first. An evicted
+        // client would queue behind them, so an ordinary burst must not make it large.
+        let stateless_bytes = entries.iter().filter(|entry| !entry.has_state()).count() * CONNECTION_BYTES;
+        let may_have_leak = stateless_bytes > tolerated_bytes / 4;
+
         let mut leaving_bytes = 0;
         let mut most_lease_bytes = 0;
         let mut large = Vec::new();
-        for entry in self.entries().iter().filter_map(Weak::upgrade) {
-            let held = entry.held.load(Relaxed) + entry.overhead.load(Relaxed);
+        for entry in entries {
+            let ignored_bytes = if may_have_leak && entry.has_state() { CONNECTION_BYTES } else { 0 };
+            let held = entry.held.load(Relaxed) + entry.overhead.load(Relaxed).saturating_sub(ignored_bytes);
             most_lease_bytes = most_lease_bytes.max(entry.lease_bytes());
             if held <= SMALL_BYTES_MAX {
                 continue;
@@ -106,7 +115,7 @@ impl Ledger {
             leaving_bytes += held;
             large_bytes -= held;
         }
-        leaving_bytes > 0
+        leaving_bytes
     }
 
     /// Evicts idle clients whose connections have grown with their calls, until they free `excess_bytes`, or until the
@@ -118,7 +127,7 @@ impl Ledger {
 
         let mut grown = Vec::new();
         for entry in entries {
-            if entry.has_called.load(Relaxed) && entry.has_nothing_to_lose() {
+            if entry.has_called.load(Relaxed) && !entry.has_calls.load(Relaxed) && !entry.has_state() {
                 grown.push((entry.overhead.load(Relaxed) + uncharged_share, entry));
             }
         }
@@ -155,10 +164,10 @@ impl Entry {
         (Arc::strong_count(&self.leases) - 1) * LEASE_BYTES
     }
 
-    /// Whether the client has no call, stream or lease. A lost connection can end a quiet watcher for good, and a
-    /// client that cannot come back in time loses its leases.
-    fn has_nothing_to_lose(&self) -> bool {
-        !self.has_calls.load(Relaxed) && self.held.load(Relaxed) == 0 && self.lease_bytes() == 0
+    /// Whether the client has streams or leases. A lost connection can end a quiet watcher for good, and a client that
+    /// cannot come back in time loses its leases.
+    pub(crate) fn has_state(&self) -> bool {
+        self.held.load(Relaxed) > 0 || self.lease_bytes() > 0
     }
 
     pub(crate) fn evict(&self) {

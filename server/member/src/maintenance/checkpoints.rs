@@ -102,8 +102,8 @@ impl Checkpoints {
         self.replay_memory_bytes
     }
 
-    /// Whether a restart could hold no further entries that no durable checkpoint has. Compactions can keep the store's
-    /// unwritten changes small however many there are.
+    /// Whether a restart could hold no further entries that no durable checkpoint has. Compactions can keep the
+    /// store's unwritten changes small however many there are.
     pub(crate) fn fills_memory_of_restart(&self) -> bool {
         self.replay_memory_bytes >= self.max_replay_memory_bytes
     }

@@ -7,18 +7,17 @@
 
 use std::cell::Cell;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
-use trilith_rpc::lasting;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::url::Url;
 
+use super::shed::{relieve, unless_shed};
 use super::stop::SHUTDOWN_GRACE;
 use super::{IdleTimer, Options, Routes, Stop, conn};
 use crate::overload;
@@ -29,16 +28,6 @@ use crate::tls::{Acceptor, Parked, Stream};
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// How often the largest holders are looked for.
-const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
-/// How often connections learn that their memory is overdrawn.
-const SHED_INTERVAL: Duration = Duration::from_secs(1);
-/// The oldest connection reacts this much later than the newest.
-const SHED_DELAY_MAX: Duration = Duration::from_millis(500);
-/// The newest connections free up to the limit divided by this. Without a margin, the leases that arrive during the
-/// delay would close the oldest connections too.
-const SHED_MARGIN_DIVISOR: usize = 16;
 
 /// The memory of an idle connection, and what TLS adds.
 const CONNECTION_BYTES: usize = 24 << 10;
@@ -76,32 +65,6 @@ impl Port {
 pub(super) struct ConnectionPermit {
     _file: OwnedSemaphorePermit,
     memory: Reservation,
-}
-
-/// Makes all connections check their pool.
-static OVERDRAWN: Notify = Notify::const_new();
-
-/// Serves a connection until it ends, or until its pool has no headroom. That happens if the limit is lowered, or if
-/// other members grant leases, which this one cannot refuse. Each connection that ends makes room for the others.
-/// The newest go first: they would not have been accepted if the memory had been missing earlier.
-pub(super) async fn unless_shed(pool: &Pool, serving: Pin<&mut impl Future<Output = ()>>) {
-    static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
-    let number = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
-    let shed = async {
-        loop {
-            OVERDRAWN.notified().await;
-            let age = 1.0 - number as f64 / CONNECTIONS.load(Ordering::Relaxed) as f64;
-            Box::pin(sleep(SHED_DELAY_MAX.mul_f64(age))).await;
-            if pool.headroom() as f64 <= (pool.limit() / SHED_MARGIN_DIVISOR) as f64 * (1.0 - age) {
-                return;
-            }
-        }
-    };
-    tokio::select! {
-        biased;
-        () = serving => {}
-        () = shed => {}
-    }
 }
 
 /// Hands HTTP/2 connections to one runtime.
@@ -161,24 +124,6 @@ pub(super) async fn run<R: Routes>(
     drop(dispatcher);
     let _ = timeout(SHUTDOWN_GRACE, ended.recv()).await;
     Ok(())
-}
-
-/// Closes connections while lasting memory is overdrawn: the largest holders, or else the newest. Never returns.
-async fn relieve(pool: &Pool) {
-    loop {
-        let is_relieved = lasting::review(pool);
-        let must_shed = pool.headroom() == 0 && !is_relieved;
-        if must_shed {
-            log::warn!(
-                "connections and leases exceed their memory: closing connections; raise the memory limit"
-            );
-            OVERDRAWN.notify_waiters();
-        }
-
-        // A server with few clients has no reason to wake often.
-        let is_calm = pool.used() < pool.limit() / 16;
-        sleep(if must_shed || is_calm { SHED_INTERVAL } else { REVIEW_INTERVAL }).await;
-    }
 }
 
 /// Waits until the limits allow another client.
@@ -241,8 +186,7 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
                         () = dispatcher.stop.wait_owned() => None,
                     };
                     if let Some((stream, speaks_http2)) = detected {
-                        let serving = pin!(dispatcher.serve(stream, speaks_http2, permit));
-                        unless_shed(&dispatcher.options.pools.connections, serving).await;
+                        dispatcher.serve(stream, speaks_http2, permit).await;
                     }
                 });
             }
@@ -306,7 +250,9 @@ impl<R: Routes> Dispatcher<R> {
         let (routes, stop) = (self.routes.clone(), self.stop.clone());
         if !speaks_http2 {
             if let Some(pages) = routes.pages() {
-                let serving = pages.serve_http1(stream, self.options, self.idle.clone(), stop);
+                let serving = pin!(pages.serve_http1(stream, self.options, self.idle.clone(), stop));
+                // Only the gateway knows whether the connection has a watch.
+                let serving = unless_shed(&self.options.pools.connections, || true, serving);
                 let Some(diversion) = routes.diversion() else { return serving.await };
                 tokio::select! {
                     biased;

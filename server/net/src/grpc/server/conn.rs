@@ -20,6 +20,7 @@ use super::frame_filter::FrameFilter;
 use super::handlers::Handlers;
 use super::pings::PingPolicy;
 use super::resets;
+use super::shed::unless_shed;
 use super::throttle::{Throttled, Turn};
 use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
 use super::{Call, Options, PlainAccount, PlainRequest, Routes, Stop};
@@ -104,19 +105,23 @@ async fn serve_until<R: Routes>(
     let mut output_memory = shared.account.lasting.charge_overhead(0);
     let charge = move |bytes| output_memory.resize(buffers * bytes);
 
-    let mut handlers = Handlers::default();
-    let serve = |stream: Corked<Stream>| {
-        if let Some(diversion) = routes.diversion().filter(|_| !is_visit) {
-            diversion.register(stream.downgrade());
+    let holder = shared.account.lasting.clone();
+    let serving = pin!(async {
+        let mut handlers = Handlers::default();
+        let serve = |stream: Corked<Stream>| {
+            if let Some(diversion) = routes.diversion().filter(|_| !is_visit) {
+                diversion.register(stream.downgrade());
+            }
+            let turn = Turn::default();
+            let filter = FrameFilter::new(stream, policy, turn.clone(), Rc::clone(&shared.account.tables));
+            drive(filter, turn, &mut handlers, routes, plain_handler, &options, shared)
+        };
+        if let Err(error) = with_corked(stream, charge, serve).await {
+            log::debug!(error:% = error; "failed to write to a client connection");
         }
-        let turn = Turn::default();
-        let filter = FrameFilter::new(stream, policy, turn.clone(), Rc::clone(&shared.account.tables));
-        drive(filter, turn, &mut handlers, routes, plain_handler, &options, shared)
-    };
-    if let Err(error) = with_corked(stream, charge, serve).await {
-        log::debug!(error:% = error; "failed to write to a client connection");
-    }
-    handlers.finish().await;
+        handlers.finish().await;
+    });
+    unless_shed(holder.pool(), || holder.has_state(), serving).await;
 }
 
 /// Serves in-process calls over a pipe such as `tokio::io::duplex`. `remote` is the client on whose behalf they are
@@ -212,8 +217,7 @@ async fn serve_calls<R: Routes>(
         };
 
         if shared.account.tables.has_overgrown.get() && !shared.account.is_local.get() {
-            log::warn!(remote = shared.remote.map(|address| address.to_string());
-                "closing a connection, because no memory is left for its burst of calls; raise the memory limit");
+            log_overgrown(shared.remote);
             return close(&mut connection).await;
         }
         match next {
@@ -229,6 +233,11 @@ async fn serve_calls<R: Routes>(
             None => return,
         }
     }
+}
+
+fn log_overgrown(remote: Option<SocketAddr>) {
+    log::warn!(remote = remote.map(|address| address.to_string());
+        "closing a connection, because no memory is left for its burst of calls; raise the memory limit");
 }
 
 /// Completes when the connection must close, because others need the memory of its unread output.

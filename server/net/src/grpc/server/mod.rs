@@ -40,6 +40,7 @@ mod receiver;
 mod resets;
 mod sender;
 mod share;
+mod shed;
 mod stop;
 mod stream_turn;
 mod tables;

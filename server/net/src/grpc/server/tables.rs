@@ -40,7 +40,7 @@ const FRUGAL_FRAMES_MAX: usize = 32;
 const INITIAL_FRAMES_MAX: usize = 3;
 /// So many calls that wait for room in the table of frames are a burst. Fewer cost about as much as a single one.
 const BURST_CALLS_MIN: usize = 4;
-/// The same for a client with open streams, whose watchers and leases suffer from a lost connection.
+/// The same for a client with streams or leases, which suffer from a lost connection.
 const BURST_CALLS_BESIDE_STREAMS_MIN: usize = 32;
 
 /// The entries in a table, and the most that it has had.
@@ -220,8 +220,8 @@ impl Tables {
             return;
         }
 
-        let has_open_streams = self.streams.now.get() > self.calls.now.get() + self.responses.now.get();
-        let calls_min = if has_open_streams { BURST_CALLS_BESIDE_STREAMS_MIN } else { BURST_CALLS_MIN };
+        let calls_min =
+            if self.holder.has_state() { BURST_CALLS_BESIDE_STREAMS_MIN } else { BURST_CALLS_MIN };
         if count() >= calls_min {
             self.has_overgrown.set(true);
         }
@@ -255,7 +255,11 @@ impl Tables {
         self.charge_peaks();
 
         let is_first_burst = (2 * INITIAL_BYTES..SMALL_TABLES_BYTES_MAX).contains(&self.burst_bytes());
-        if is_first_burst && lasting::is_exhausted_by_small_holders(self.holder.pool()) {
+        // The server soon closes other connections, which is cheaper than to end streams.
+        if is_first_burst
+            && !self.holder.has_state()
+            && lasting::is_exhausted_by_small_holders(self.holder.pool())
+        {
             self.has_overgrown.set(true);
         }
     }
@@ -342,12 +346,17 @@ mod tests {
         let [quiet, busy, bursting] = [(); 3].map(|()| Tables::new(&LastingHolder::new(&pool, None)));
         let burst = |tables: &Rc<Tables>, calls| drop(Vec::from_iter((0..calls).map(|_| tables.add_call())));
         burst(&busy, 50);
+        let holder = LastingHolder::new(&pool, None);
+        let _stream = holder.charge(8 << 10);
+        let watching = Tables::new(&holder);
 
         let _connections = pool.charge(pool.headroom());
         burst(&quiet, 2);
         burst(&busy, 60);
         burst(&bursting, 8);
-        assert_eq!([quiet, busy, bursting].map(|tables| tables.has_overgrown.get()), [false, false, true]);
+        burst(&watching, 8);
+        let are_closed = [quiet, busy, bursting, watching].map(|tables| tables.has_overgrown.get());
+        assert_eq!(are_closed, [false, false, true, false]);
     }
 
     #[test]
@@ -368,8 +377,9 @@ mod tests {
     #[test]
     fn only_a_large_burst_ends_a_connection_with_open_streams() {
         let pool = Pool::new(1 << 20);
-        let tables = Tables::new(&LastingHolder::new(&pool, None));
-        let _renewals = tables.add_stream();
+        let holder = LastingHolder::new(&pool, None);
+        let tables = Tables::new(&holder);
+        let _renewals = holder.charge(5 << 10);
 
         lasting::set_critical(&pool, true);
         let are_closed = [31, 32].map(|calls| {

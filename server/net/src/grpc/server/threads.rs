@@ -135,8 +135,7 @@ async fn serve<R: Routes>(
             Ok(stream) => {
                 let (alive, routes, stop) = (alive.clone(), routes.clone(), stop.clone());
                 tokio::task::spawn_local(async move {
-                    let serving = std::pin::pin!(conn::serve(stream, routes, options, stop));
-                    accept::unless_shed(&options.pools.connections, serving).await;
+                    conn::serve(stream, routes, options, stop).await;
                     drop((alive, permit));
                 });
             }

@@ -98,8 +98,9 @@ impl Checkpoints {
         self.replay_memory_bytes += bytes + ENTRY_OVERHEAD_BYTES;
     }
 
-    pub(crate) fn replay_memory_bytes(&self) -> usize {
-        self.replay_memory_bytes
+    /// Whether writes must wait for the running checkpoint, so that committed entries, and reads with them, need not.
+    pub(crate) fn lags_behind_log(&self) -> bool {
+        self.is_running() && self.replay_memory_bytes >= self.max_replay_memory_bytes / 4 * 3
     }
 
     /// Whether a restart could hold no further entries that no durable checkpoint has. Compactions can keep the

@@ -10,6 +10,7 @@
 //! follower drops appends, which the leader sends again.
 //!
 //! Proposals wait once three quarters of the memory budget are unwritten, and committed entries once all of it is.
+//! The same holds for the entries that a restart would replay, and their part of the memory.
 //! Committed entries also wait before their changes outgrow the free pages of a file that cannot grow. A checkpoint
 //! that does not fit ends the responses that pin pages. If it still does not fit, further entries may free space.
 //! They then wait only once the process is about to run out of memory, or a restart could not replay them. In the

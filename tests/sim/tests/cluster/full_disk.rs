@@ -83,12 +83,6 @@ fn assert_catches_up_with_space(sim: &mut World, number: u64, revision: i64) {
     assert_eq!(sim.handle(number).root().view().revision(), revision);
 }
 
-#[track_caller]
-fn assert_restart_can_hold(large_entries: u64) {
-    let bytes = large_entries as usize * VALUE_BYTES;
-    assert!((MEMORY_BYTES / 3..MEMORY_BYTES / 2).contains(&bytes), "a restart needs {bytes} bytes");
-}
-
 #[test]
 fn a_follower_whose_store_is_full_logs_no_more_entries_than_a_restart_can_hold() {
     /// The file has room for about this many.
@@ -104,7 +98,8 @@ fn a_follower_whose_store_is_full_logs_no_more_entries_than_a_restart_can_hold()
     // The compactions keep the changes from growing.
     (RESERVED_VALUES..2 * KEYS).for_each(|round| rewrite(&mut sim, leader, round % REWRITTEN_KEYS));
     let puts = (handle.status().last_index - written_index) / 2;
-    assert_restart_can_hold(puts);
+    let bytes = puts as usize * VALUE_BYTES;
+    assert!((MEMORY_BYTES / 3..MEMORY_BYTES / 2).contains(&bytes), "a restart needs {bytes} bytes");
     assert_catches_up_with_space(&mut sim, follower, 2 * KEYS as i64 + 1);
 }
 
@@ -121,7 +116,10 @@ fn a_follower_whose_store_hangs_logs_no_more_entries_than_a_restart_can_hold() {
         sim.run(handle.propose(&delete)).unwrap();
         sim.run_for(Duration::from_millis(10));
     }
-    assert_restart_can_hold(sim.handle(follower).status().last_index - index);
+    let status = sim.handle(follower).status();
+    let bytes = (status.last_index - index) as usize * VALUE_BYTES;
+    assert!((MEMORY_BYTES / 5..MEMORY_BYTES / 3).contains(&bytes), "a restart needs {bytes} bytes");
+    assert_eq!(status.applied, status.last_index);
 
     sim.members.get_mut(&follower).unwrap().disk_faults.sync_time = Duration::ZERO;
     assert_eq!(sim.agree(), index + 2 * KEYS);

@@ -128,7 +128,8 @@ impl Replica {
     /// Whether writes must wait for the running checkpoint. On a full disk the wait might never end, and
     /// would block the deletes and compactions that free space.
     pub(super) fn stalls_writes(&mut self) -> bool {
-        self.maintenance.memory.stalls_writes(&self.store) && !self.store.no_space()
+        let Maintenance { memory, checkpoints, .. } = &mut self.maintenance;
+        (memory.stalls_writes(&self.store) || checkpoints.lags_behind_log()) && !self.store.no_space()
     }
 
     /// Whether committed entries must wait until a checkpoint has freed memory.
@@ -138,11 +139,8 @@ impl Replica {
             // No checkpoint may fit without further deletes and compactions, so they go on for as long as they can.
             return checkpoints.fills_memory_of_restart() || self.lacks_space_and_memory();
         }
-
-        // Ordinary puts must meet the bound on proposals first, since that one delays no read.
-        let exceeds_budget = checkpoints.replay_memory_bytes() >= self.config.memory_budget;
         self.maintenance.memory.stalls_apply(&self.store)
-            || (checkpoints.is_running() && checkpoints.fills_memory_of_restart() && exceeds_budget)
+            || (checkpoints.is_running() && checkpoints.fills_memory_of_restart())
     }
 
     /// Whether a compaction and shrinking must not change the store now.

@@ -307,21 +307,18 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_burst_evicts_no_working_client_beside_leaked_connections() {
-        let pool = Pool::new(32 * MIB);
-        let working = Vec::from_iter((0..400).map(|_| client(&pool)));
-        let _streams = Vec::from_iter(working.iter().map(|client| client.charge(14 << 10)));
-        let _tables = Vec::from_iter(working.iter().map(|client| client.charge_overhead(18 << 10)));
-        let _connections = pool.charge(32 * MIB - pool.used());
-        let evicted = || {
+    fn an_ordinary_burst_makes_no_client_with_streams_a_large_holder() {
+        let evictions = [18, 50].map(|burst_kib| {
+            let pool = Pool::new(32 * MIB);
+            let working = Vec::from_iter((0..400).map(|_| client(&pool)));
+            let _streams = Vec::from_iter(working.iter().map(|client| client.charge(14 << 10)));
+            let _tables =
+                Vec::from_iter(working.iter().map(|client| client.charge_overhead(burst_kib << 10)));
+            let _connections = pool.charge(32 * MIB - pool.used());
             review(&pool);
-            working.iter().filter(|client| is_evicted(client)).count()
-        };
-
-        let leaked = Vec::from_iter((0..100).map(|_| client(&pool)));
-        assert_eq!(evicted(), 0);
-        drop(leaked);
-        assert_eq!(evicted(), 32);
+            working.into_iter().filter(is_evicted).count()
+        });
+        assert_eq!(evictions, [0, 32]);
     }
 
     #[test]

@@ -11,8 +11,9 @@ use tokio::sync::Notify;
 /// A client that keeps no more than this is no large holder. It is enough for a watch stream with a few watchers, and
 /// a stream of renewals.
 pub(crate) const SMALL_BYTES_MAX: usize = 24 << 10;
-/// The memory of an idle connection. A burst of twenty calls leaves about as much again.
-const CONNECTION_BYTES: usize = 32 << 10;
+/// What a burst of twenty calls leaves. That much does not make a client with streams or leases a large holder, or it
+/// would pay for a leak of connections that are each a little smaller.
+const ORDINARY_BURST_BYTES: usize = 32 << 10;
 
 /// The memory of a lease on the leader, with its place in the queue of expiries.
 pub(crate) const LEASE_BYTES: usize = 256;
@@ -72,17 +73,11 @@ impl Ledger {
     /// Evicts the largest clients until they free `excess_bytes`, or until the large ones together keep at most
     /// `tolerated_bytes`. Returns the memory that evicted large clients have yet to free.
     pub(crate) fn review(&self, excess_bytes: usize, tolerated_bytes: usize) -> usize {
-        let entries = Vec::from_iter(self.entries().iter().filter_map(Weak::upgrade));
-        // Many connections without state may be one program's leak, and the server sheds those first. An evicted
-        // client would queue behind them, so an ordinary burst must not make it large.
-        let stateless_bytes = entries.iter().filter(|entry| !entry.has_state()).count() * CONNECTION_BYTES;
-        let may_have_leak = stateless_bytes > tolerated_bytes / 4;
-
         let mut leaving_bytes = 0;
         let mut most_lease_bytes = 0;
         let mut large = Vec::new();
-        for entry in entries {
-            let ignored_bytes = if may_have_leak && entry.has_state() { CONNECTION_BYTES } else { 0 };
+        for entry in self.entries().iter().filter_map(Weak::upgrade) {
+            let ignored_bytes = if entry.has_state() { ORDINARY_BURST_BYTES } else { 0 };
             let held = entry.held.load(Relaxed) + entry.overhead.load(Relaxed).saturating_sub(ignored_bytes);
             most_lease_bytes = most_lease_bytes.max(entry.lease_bytes());
             if held <= SMALL_BYTES_MAX {

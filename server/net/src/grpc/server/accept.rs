@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::url::Url;
 
@@ -251,8 +252,8 @@ impl<R: Routes> Dispatcher<R> {
         if !speaks_http2 {
             if let Some(pages) = routes.pages() {
                 let serving = pin!(pages.serve_http1(stream, self.options, self.idle.clone(), stop));
-                // Only the gateway knows whether the connection has a watch.
-                let serving = unless_shed(&self.options.pools.connections, || true, serving);
+                // The gateway has the real holder, so this connection counts as one without streams.
+                let serving = unless_shed(LastingHolder::new(&self.options.pools.connections, None), serving);
                 let Some(diversion) = routes.diversion() else { return serving.await };
                 tokio::select! {
                     biased;

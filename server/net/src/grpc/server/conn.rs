@@ -121,7 +121,7 @@ async fn serve_until<R: Routes>(
         }
         handlers.finish().await;
     });
-    unless_shed(holder.pool(), || holder.has_state(), serving).await;
+    unless_shed(holder, serving).await;
 }
 
 /// Serves in-process calls over a pipe such as `tokio::io::duplex`. `remote` is the client on whose behalf they are

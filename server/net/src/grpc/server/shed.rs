@@ -1,99 +1,123 @@
-//! Closes connections while lasting memory is overdrawn.
+//! Closes connections while lasting memory is overdrawn, and no large holder can pay.
+//!
+//! That happens if the limit is lowered, if other members grant leases, which this one cannot refuse, or if thousands
+//! of connections grow. The newest go first: they would not have been accepted if the memory had been missing earlier,
+//! and they are the ones that a leak has opened.
 
+use std::cmp::Reverse;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::sleep;
-use trilith_rpc::lasting;
+use trilith_rpc::lasting::{self, LastingHolder};
 use trilith_rpc::pool::Pool;
 
 /// How often the largest holders are looked for.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
-/// How often connections learn that their memory is overdrawn.
-const SHED_INTERVAL: Duration = Duration::from_secs(1);
-/// The last connection reacts this much later than the first.
-const SHED_DELAY_MAX: Duration = Duration::from_millis(500);
-/// The first connections free up to the limit divided by this. Without a margin, the leases that arrive during the
-/// delay would close the last ones too.
-const SHED_MARGIN_DIVISOR: usize = 16;
+/// A server with few clients has no reason to wake often.
+const CALM_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for closed connections to show in the measured memory.
+const SHED_INTERVAL: Duration = Duration::from_millis(200);
+/// A round frees the limit divided by this as a margin, and up to as much again of the excess.
+const MARGIN_DIVISOR: usize = 16;
+/// What the end of an ordinary connection frees.
+const CONNECTION_BYTES: usize = 32 << 10;
+/// A connection without streams or leases loses little. It counts as newer by the number of all divided by this.
+const STATELESS_DIVISOR: usize = 3;
 
-/// Makes all connections check their pool.
-static OVERDRAWN: Notify = Notify::const_new();
+/// A connection that can be closed.
+struct Seat {
+    holder: LastingHolder,
+    shed: Notify,
+}
 
-/// Serves a connection until it ends, or until its pool has no headroom. That happens if the limit is lowered, or if
-/// other members grant leases, which this one cannot refuse. Each connection that ends makes room for the others.
-///
-/// Connections without streams or leases go before all others, so that a leak of them displaces no working client.
-/// Within both groups the newest go first: they would not have been accepted if the memory had been missing earlier.
-pub(super) async fn unless_shed(
-    pool: &Pool,
-    has_state: impl Fn() -> bool,
-    serving: Pin<&mut impl Future<Output = ()>>,
-) {
-    static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
-    let number = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
-    let shed = async {
-        loop {
-            OVERDRAWN.notified().await;
-            let age = 1.0 - number as f64 / CONNECTIONS.load(Ordering::Relaxed) as f64;
-            let rank = if has_state() { (1.0 + age) / 2.0 } else { age / 2.0 };
-            Box::pin(sleep(SHED_DELAY_MAX.mul_f64(rank))).await;
-            if pool.headroom() as f64 <= (pool.limit() / SHED_MARGIN_DIVISOR) as f64 * (1.0 - rank) {
-                return;
-            }
-        }
-    };
+/// The connections of all servers of the process, oldest first.
+fn seats() -> MutexGuard<'static, Vec<Weak<Seat>>> {
+    static SEATS: Mutex<Vec<Weak<Seat>>> = Mutex::new(Vec::new());
+    SEATS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn take_seat(holder: LastingHolder) -> Arc<Seat> {
+    let seat = Arc::new(Seat { holder, shed: Notify::new() });
+    let seats = &mut *seats();
+    if seats.len() == seats.capacity() {
+        seats.retain(|seat| seat.strong_count() > 0);
+        // With room to spare, the passes take constant time for each connection.
+        seats.reserve(seats.len());
+    }
+    seats.push(Arc::downgrade(&seat));
+    seat
+}
+
+/// Serves a connection until it ends or is shed.
+pub(super) async fn unless_shed(holder: LastingHolder, serving: Pin<&mut impl Future<Output = ()>>) {
+    let seat = take_seat(holder);
     tokio::select! {
         biased;
+        () = seat.shed.notified() => {}
         () = serving => {}
-        () = shed => {}
     }
 }
 
-/// Closes connections while lasting memory is overdrawn: the largest holders, or else the newest. Never returns.
+/// Closes the largest holders when the pool is full, or else the newest connections. Never returns.
 pub(super) async fn relieve(pool: &Pool) {
     loop {
         let is_relieved = lasting::review(pool);
-        let must_shed = pool.headroom() == 0 && !is_relieved;
-        if must_shed {
+        let interval = if pool.headroom() == 0 && !is_relieved {
             log::warn!(
                 "connections and leases exceed their memory: closing connections; raise the memory limit"
             );
-            OVERDRAWN.notify_waiters();
-        }
-
-        // A server with few clients has no reason to wake often.
-        let is_calm = pool.used() < pool.limit() / 16;
-        sleep(if must_shed || is_calm { SHED_INTERVAL } else { REVIEW_INTERVAL }).await;
+            shed_newest(pool);
+            SHED_INTERVAL
+        } else if pool.used() < pool.limit() / 16 {
+            CALM_INTERVAL
+        } else {
+            REVIEW_INTERVAL
+        };
+        sleep(interval).await;
     }
+}
+
+/// Runs one round. The excess is partly a guess from measurements, so a large one takes several.
+fn shed_newest(pool: &Pool) {
+    let margin_bytes = pool.limit() / MARGIN_DIVISOR;
+    let excess_bytes = pool.used().saturating_sub(pool.limit() + pool.limit() / 8);
+    let count = (margin_bytes + excess_bytes.min(margin_bytes)).div_ceil(CONNECTION_BYTES);
+
+    let is_of_pool = |seat: &Arc<Seat>| std::ptr::eq(&**seat.holder.pool(), pool);
+    let mut ranked = Vec::from_iter(seats().iter().filter_map(Weak::upgrade).filter(is_of_pool).enumerate());
+    let stateless_lead = ranked.len() / STATELESS_DIVISOR;
+    ranked.sort_by_cached_key(|(position, seat)| {
+        Reverse(if seat.holder.has_state() { *position } else { position + stateless_lead })
+    });
+    ranked.iter().take(count).for_each(|(_, seat)| seat.shed.notify_one());
 }
 
 #[cfg(test)]
 mod tests {
-    use std::future::pending;
-    use std::pin::pin;
-    use std::sync::Arc;
-
-    use tokio::task::yield_now;
+    use futures_util::FutureExt;
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn an_old_idle_connection_is_shed_before_a_new_one_with_streams() {
-        let pool = Pool::new(1 << 20);
-        let connections = [false, true].map(|has_state| {
-            let pool = Arc::clone(&pool);
-            tokio::spawn(async move {
-                let _memory = pool.charge(600 << 10);
-                unless_shed(&pool, || has_state, pin!(pending::<()>())).await;
-            })
-        });
-        yield_now().await;
+    /// Returns the positions that a round closes, among 30 connections. It closes four.
+    fn shed_positions(has_state: impl Fn(usize) -> bool) -> Vec<usize> {
+        let pool = Pool::new(2 << 20);
+        let seats = Vec::from_iter((0..30).map(|_| take_seat(LastingHolder::new(&pool, None))));
+        let stream_bytes = |position| usize::from(has_state(position));
+        let _streams =
+            Vec::from_iter((0..30).map(|position| seats[position].holder.charge(stream_bytes(position))));
+        let _connections = pool.charge(pool.headroom());
 
-        OVERDRAWN.notify_waiters();
-        sleep(SHED_INTERVAL).await;
-        assert_eq!(connections.map(|connection| connection.is_finished()), [true, false]);
+        shed_newest(&pool);
+        (0..30).filter(|position| seats[*position].shed.notified().now_or_never().is_some()).collect()
+    }
+
+    #[test]
+    fn the_newest_connections_go_first_and_those_without_state_a_little_earlier() {
+        assert_eq!(shed_positions(|_| true), [26, 27, 28, 29]);
+        assert_eq!(shed_positions(|position| position >= 10), [26, 27, 28, 29]);
+        assert_eq!(shed_positions(|position| position >= 25), [21, 22, 23, 24]);
     }
 }

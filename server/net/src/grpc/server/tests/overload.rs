@@ -761,7 +761,7 @@ fn connections_give_way_to_leases_that_other_members_grant() {
         let _leases = pool.charge(pool.headroom() + 30_000);
         until(|| pool.headroom() > 0).await;
 
-        // Connections end one by one until a margin is free. Each decides within half a second.
+        // No further round may close more than the margin needs.
         tokio::time::sleep(Duration::from_millis(600)).await;
         assert!(pool.headroom() <= pool.limit() / 16 + (32 << 10), "{} bytes are free", pool.headroom());
     });

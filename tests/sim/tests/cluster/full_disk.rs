@@ -99,7 +99,7 @@ fn a_follower_whose_store_is_full_logs_no_more_entries_than_a_restart_can_hold()
     (RESERVED_VALUES..2 * KEYS).for_each(|round| rewrite(&mut sim, leader, round % REWRITTEN_KEYS));
     let puts = (handle.status().last_index - written_index) / 2;
     let bytes = puts as usize * VALUE_BYTES;
-    assert!((MEMORY_BYTES / 3..MEMORY_BYTES / 2).contains(&bytes), "a restart needs {bytes} bytes");
+    assert!((MEMORY_BYTES / 4..MEMORY_BYTES / 5 * 2).contains(&bytes), "a restart needs {bytes} bytes");
     assert_catches_up_with_space(&mut sim, follower, 2 * KEYS as i64 + 1);
 }
 
@@ -120,6 +120,9 @@ fn a_follower_whose_store_hangs_logs_no_more_entries_than_a_restart_can_hold() {
     let bytes = (status.last_index - index) as usize * VALUE_BYTES;
     assert!((MEMORY_BYTES / 5..MEMORY_BYTES / 3).contains(&bytes), "a restart needs {bytes} bytes");
     assert_eq!(status.applied, status.last_index);
+    sim.run_for(Duration::from_secs(1));
+    let [_, store_wait] = sim.handle(follower).disk_waits();
+    assert!(store_wait.is_some(), "the member must report that it is stalled");
 
     sim.members.get_mut(&follower).unwrap().disk_faults.sync_time = Duration::ZERO;
     assert_eq!(sim.agree(), index + 2 * KEYS);

@@ -128,8 +128,11 @@ impl Replica {
     /// Whether writes must wait for the running checkpoint. On a full disk the wait might never end, and
     /// would block the deletes and compactions that free space.
     pub(super) fn stalls_writes(&mut self) -> bool {
-        let Maintenance { memory, checkpoints, .. } = &mut self.maintenance;
-        (memory.stalls_writes(&self.store) || checkpoints.lags_behind_log()) && !self.store.no_space()
+        self.has_too_much_unwritten() && !self.store.no_space()
+    }
+
+    fn has_too_much_unwritten(&mut self) -> bool {
+        self.maintenance.memory.stalls_writes(&self.store) || self.maintenance.checkpoints.lags_behind_log()
     }
 
     /// Whether committed entries must wait until a checkpoint has freed memory.
@@ -149,7 +152,7 @@ impl Replica {
     }
 
     /// Whether further changes, which no checkpoint can write, would get the process killed.
-    pub(super) fn lacks_space_and_memory(&self) -> bool {
+    fn lacks_space_and_memory(&self) -> bool {
         self.store.no_space() && lasting::is_nearly_exhausted(&self.shared.pools.connections)
     }
 
@@ -255,8 +258,7 @@ impl Replica {
     /// Updates the gauges, and shows the handles which files entries wait for. `awaits_fork` means that a long entry
     /// waits for the running checkpoint.
     pub(super) fn publish_samples(&mut self, awaits_fork: bool) {
-        let awaits_checkpoint =
-            self.maintenance.memory.stalls_writes(&self.store) || self.awaits_free_pages() || awaits_fork;
+        let awaits_checkpoint = self.has_too_much_unwritten() || self.awaits_free_pages() || awaits_fork;
         *lock(&self.shared.disk_waits) = [
             self.node.awaited_log_position(),
             awaits_checkpoint.then(|| self.shared.metrics.store_syncs.get_sample_count()),

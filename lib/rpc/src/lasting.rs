@@ -68,6 +68,11 @@ impl LastingHolder {
         self.0.pool.charge(bytes).held_by(&self.0.entry.overhead)
     }
 
+    /// The memory that the client is charged for, without its leases.
+    pub fn bytes(&self) -> usize {
+        self.0.entry.held.load(Relaxed) + self.0.entry.overhead.load(Relaxed)
+    }
+
     /// Whether the client has streams or leases, which suffer from a lost connection.
     pub fn has_state(&self) -> bool {
         self.0.entry.has_state()

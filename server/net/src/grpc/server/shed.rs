@@ -22,7 +22,7 @@ const CALM_INTERVAL: Duration = Duration::from_secs(1);
 const SHED_INTERVAL: Duration = Duration::from_millis(200);
 /// A round frees the limit divided by this as a margin, and up to as much again of the excess.
 const MARGIN_DIVISOR: usize = 16;
-/// What the end of an ordinary connection frees.
+/// What the end of a connection frees beside its holder's memory.
 const CONNECTION_BYTES: usize = 32 << 10;
 /// A connection without streams or leases loses little. It counts as newer by the number of all divided by this.
 const STATELESS_DIVISOR: usize = 3;
@@ -83,8 +83,7 @@ pub(super) async fn relieve(pool: &Pool) {
 /// Runs one round. The excess is partly a guess from measurements, so a large one takes several.
 fn shed_newest(pool: &Pool) {
     let margin_bytes = pool.limit() / MARGIN_DIVISOR;
-    let excess_bytes = pool.used().saturating_sub(pool.limit() + pool.limit() / 8);
-    let count = (margin_bytes + excess_bytes.min(margin_bytes)).div_ceil(CONNECTION_BYTES);
+    let excess_bytes = pool.used().saturating_sub(pool.limit() + pool.limit() / 8).min(margin_bytes);
 
     let is_of_pool = |seat: &Arc<Seat>| std::ptr::eq(&**seat.holder.pool(), pool);
     let mut ranked = Vec::from_iter(seats().iter().filter_map(Weak::upgrade).filter(is_of_pool).enumerate());
@@ -92,7 +91,17 @@ fn shed_newest(pool: &Pool) {
     ranked.sort_by_cached_key(|(position, seat)| {
         Reverse(if seat.holder.has_state() { *position } else { position + stateless_lead })
     });
-    ranked.iter().take(count).for_each(|(_, seat)| seat.shed.notify_one());
+
+    let mut freed_bytes = 0;
+    for (count, (_, seat)) in ranked.iter().enumerate() {
+        // The older half never pays for the margin.
+        let wanted_bytes = if count < ranked.len() / 2 { excess_bytes + margin_bytes } else { excess_bytes };
+        if count > 0 && freed_bytes >= wanted_bytes {
+            break;
+        }
+        seat.shed.notify_one();
+        freed_bytes += CONNECTION_BYTES + seat.holder.bytes();
+    }
 }
 
 #[cfg(test)]
@@ -101,23 +110,28 @@ mod tests {
 
     use super::*;
 
-    /// Returns the positions that a round closes, among 30 connections. It closes four.
-    fn shed_positions(has_state: impl Fn(usize) -> bool) -> Vec<usize> {
+    /// Returns the positions that a round closes. Its margin is that of four idle connections.
+    fn shed_positions(count: usize, stream_bytes: impl Fn(usize) -> usize) -> Vec<usize> {
         let pool = Pool::new(2 << 20);
-        let seats = Vec::from_iter((0..30).map(|_| take_seat(LastingHolder::new(&pool, None))));
-        let stream_bytes = |position| usize::from(has_state(position));
-        let _streams =
-            Vec::from_iter((0..30).map(|position| seats[position].holder.charge(stream_bytes(position))));
+        let seats = Vec::from_iter((0..count).map(|_| take_seat(LastingHolder::new(&pool, None))));
+        let charge = |position: usize| seats[position].holder.charge(stream_bytes(position));
+        let _streams = Vec::from_iter((0..count).map(charge));
         let _connections = pool.charge(pool.headroom());
 
         shed_newest(&pool);
-        (0..30).filter(|position| seats[*position].shed.notified().now_or_never().is_some()).collect()
+        (0..count).filter(|position| seats[*position].shed.notified().now_or_never().is_some()).collect()
     }
 
     #[test]
     fn the_newest_connections_go_first_and_those_without_state_a_little_earlier() {
-        assert_eq!(shed_positions(|_| true), [26, 27, 28, 29]);
-        assert_eq!(shed_positions(|position| position >= 10), [26, 27, 28, 29]);
-        assert_eq!(shed_positions(|position| position >= 25), [21, 22, 23, 24]);
+        assert_eq!(shed_positions(30, |_| 1), [26, 27, 28, 29]);
+        assert_eq!(shed_positions(30, |position| usize::from(position >= 10)), [26, 27, 28, 29]);
+        assert_eq!(shed_positions(30, |position| usize::from(position >= 25)), [21, 22, 23, 24]);
+    }
+
+    #[test]
+    fn a_round_counts_what_connections_hold_and_spares_the_older_half() {
+        assert_eq!(shed_positions(30, |_| 32 << 10), [28, 29]);
+        assert_eq!(shed_positions(4, |_| 1), [2, 3]);
     }
 }

@@ -9,11 +9,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use trilith_proto::etcdserverpb::{PutRequest, RangeRequest};
+use trilith_system::Result;
 use trilith_system::client::{frame, path};
-use trilith_system::{Result, eventually};
 
 use super::target::Target;
-use super::{BYSTANDER_TIMEOUT, serve};
+use super::{BYSTANDER_TIMEOUT, serve_new_client};
 
 /// Nearly as many as the member admits.
 const GETTING_CLIENTS_PER_MIB: u64 = 19;
@@ -85,11 +85,6 @@ async fn send_to_all(sockets: &mut [TcpStream], frames: &[u8]) {
         copy(socket, &mut sink()).await
     };
     let _ = timeout(LOAD_TIME, join_all(sockets.iter_mut().map(send_and_read))).await;
-}
-
-async fn serve_new_client(target: &Target) -> Result<()> {
-    let is_served = async || Ok(serve(target.dialer.connect(false).await?).await.is_ok());
-    timeout(BYSTANDER_TIMEOUT, eventually("a new client is served", is_served)).await?
 }
 
 fn encode_calls(token: &str, path: &str, request: &[u8], count: u32) -> Vec<u8> {

@@ -11,8 +11,8 @@ use trilith_system::{Result, eventually};
 use trilith_testkit::Rng;
 
 use super::groups::watch;
-use super::serve;
 use super::target::Target;
+use super::{serve, serve_new_client};
 
 const KEY: &str = "election/1";
 const OBSERVERS_PER_MIB: u64 = 4;
@@ -181,5 +181,6 @@ pub(super) async fn wake_json_clients(target: &Target, memory_mib: u64) -> Resul
 
     let _: PutResponse = writer.call(path::PUT, &put(JSON_VALUE_BYTES)).await?;
     eventually("the member closes a connection", async || Ok(target.has_evicted())).await?;
-    serve(target.dialer.connect(false).await?).await
+    // The first closed connection does not end the shortage.
+    serve_new_client(target).await
 }

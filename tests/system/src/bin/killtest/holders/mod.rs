@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use trilith_proto::etcdserverpb::*;
 use trilith_system::client::{Client, path};
 use trilith_system::member::cleared_path;
-use trilith_system::{Result, block_on};
+use trilith_system::{Result, block_on, eventually};
 use trilith_testkit::Rng;
 
 use audit::Audit;
@@ -333,6 +333,12 @@ async fn play(args: &Args, target: &Target, groups: &[Group]) -> Result<()> {
         audit.check().await?;
     }
     Ok(())
+}
+
+/// Waits until the member has recovered from a shortage, and serves a new client.
+async fn serve_new_client(target: &Target) -> Result<()> {
+    let is_served = async || Ok(serve(target.dialer.connect(false).await?).await.is_ok());
+    timeout(BYSTANDER_TIMEOUT, eventually("a new client is served", is_served)).await?
 }
 
 /// Does what a small application does: watches, writes under a lease, and reads.

@@ -1,4 +1,4 @@
-//! Backpressure when disk space or memory runs out. Reads are never delayed.
+//! Backpressure when disk space or memory runs out. Only linearizable reads can wait, behind committed entries.
 //!
 //! *Disk.* Once the store or the log is down to its reserve, requests that need space get etcd's quota error. Reads,
 //! watches, keep-alives, deletes and compactions are still served. The same holds after a checkpoint has found the
@@ -10,7 +10,7 @@
 //! follower drops appends, which the leader sends again.
 //!
 //! Proposals wait once three quarters of the memory budget are unwritten, and committed entries once all of it is.
-//! The same holds for the entries that a restart would replay, and their part of the memory.
+//! The entries that a restart would replay have two such bounds too: a quarter and a third of the memory limit.
 //! Committed entries also wait before their changes outgrow the free pages of a file that cannot grow. A checkpoint
 //! that does not fit ends the responses that pin pages. If it still does not fit, further entries may free space.
 //! They then wait only once the process is about to run out of memory, or a restart could not replay them. In the

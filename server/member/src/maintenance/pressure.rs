@@ -23,6 +23,8 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
 use trilith_state::apply::command::Command;
 
+use super::checkpoints::Checkpoints;
+
 /// The bounds of the exponential backoff between checkpoints on a full disk.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(8);
@@ -103,9 +105,10 @@ impl MemoryPressure {
 
     /// Whether proposals must wait for the running checkpoint. Waiting cannot free memory that old readers pin, so a
     /// quarter of the budget may always be written during a checkpoint.
-    pub(crate) fn stalls_writes(&mut self, store: &Store) -> bool {
+    pub(crate) fn stalls_writes(&mut self, store: &Store, checkpoints: &Checkpoints) -> bool {
         let quarter = self.budget_bytes / 4;
-        let stalls = store.memory_bytes() >= 3 * quarter && store.memory_since_checkpoint() >= Some(quarter);
+        let is_full = store.memory_bytes() >= 3 * quarter && store.memory_since_checkpoint() >= Some(quarter);
+        let stalls = is_full || checkpoints.lags_behind_log();
         if stalls && !self.is_stalled {
             log::info!(bytes = store.memory_bytes();
                 "writes arrive faster than the disk takes them: delaying them until a checkpoint has freed memory");

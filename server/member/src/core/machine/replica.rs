@@ -132,7 +132,7 @@ impl Replica {
     }
 
     fn has_too_much_unwritten(&mut self) -> bool {
-        self.maintenance.memory.stalls_writes(&self.store) || self.maintenance.checkpoints.lags_behind_log()
+        self.maintenance.memory.stalls_writes(&self.store, &self.maintenance.checkpoints)
     }
 
     /// Whether committed entries must wait until a checkpoint has freed memory.

@@ -189,6 +189,11 @@ pub fn is_exhausted_by_small_holders(pool: &Pool) -> bool {
     pool.headroom() == 0 && pool.ledger.largest_bytes().is_none()
 }
 
+/// Waits until no other server of the process reviews this pool. Two would both close connections for one shortage.
+pub async fn become_reviewer(pool: &Pool) -> tokio::sync::MutexGuard<'_, ()> {
+    pool.reviewer.lock().await
+}
+
 /// Finds the largest holders, and evicts them if the pool is full. Returns whether that is about to relieve it.
 /// A server calls this several times a second.
 pub fn review(pool: &Pool) -> bool {

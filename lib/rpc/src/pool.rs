@@ -139,6 +139,8 @@ pub struct Pool {
     overdraft: OnceLock<Arc<Pool>>,
     claims: OnceLock<Arc<Pool>>,
     pub(crate) ledger: Ledger,
+    /// See [`crate::lasting::become_reviewer`].
+    pub(crate) reviewer: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
@@ -175,6 +177,7 @@ impl Pool {
             overdraft: OnceLock::new(),
             claims: OnceLock::new(),
             ledger: Ledger::default(),
+            reviewer: tokio::sync::Mutex::new(()),
         })
     }
 

@@ -63,6 +63,7 @@ pub(super) async fn unless_shed(holder: LastingHolder, serving: Pin<&mut impl Fu
 
 /// Closes the largest holders when the pool is full, or else the newest connections. Never returns.
 pub(super) async fn relieve(pool: &Pool) {
+    let _reviewer = lasting::become_reviewer(pool).await;
     loop {
         let is_relieved = lasting::review(pool);
         let interval = if pool.headroom() == 0 && !is_relieved {
@@ -133,5 +134,20 @@ mod tests {
     fn a_round_counts_what_connections_hold_and_spares_the_older_half() {
         assert_eq!(shed_positions(30, |_| 32 << 10), [28, 29]);
         assert_eq!(shed_positions(4, |_| 1), [2, 3]);
+    }
+
+    #[tokio::test]
+    async fn two_servers_with_one_pool_shed_once() {
+        let pool = Pool::new(2 << 20);
+        let mut seats = Vec::from_iter((0..30).map(|_| take_seat(LastingHolder::new(&pool, None))));
+        let _connections = pool.charge(pool.headroom());
+
+        let mut servers = [Box::pin(relieve(&pool)), Box::pin(relieve(&pool))];
+        for server in &mut servers {
+            server.now_or_never();
+            seats.retain(|seat| seat.shed.notified().now_or_never().is_none());
+        }
+
+        assert_eq!(seats.len(), 26);
     }
 }

@@ -109,7 +109,8 @@ impl MemoryPressure {
         let quarter = self.budget_bytes / 4;
         let is_full = store.memory_bytes() >= 3 * quarter && store.memory_since_checkpoint() >= Some(quarter);
         let stalls = is_full || checkpoints.lags_behind_log();
-        if stalls && !self.is_stalled {
+        // A full disk has its own message.
+        if stalls && !self.is_stalled && !store.no_space() {
             log::info!(bytes = store.memory_bytes();
                 "writes arrive faster than the disk takes them: delaying them until a checkpoint has freed memory");
         }

@@ -20,9 +20,7 @@ fn is_full(replica: &Replica) -> bool {
     let bytes_max = (config.memory_budget / BUDGET_DIVISOR).max(TAILS_MIN * config.raft_tail_bytes);
     let status = replica.node.status();
     let restart_bytes = status.last.saturating_sub(status.applied) as usize * RESTART_BYTES_PER_ENTRY;
-    // A member that waits for disk space has used up the memory for its restart.
-    let awaits_space = replica.store.no_space() && replica.stalls_apply();
-    replica.node.held_bytes() + restart_bytes > bytes_max || awaits_space
+    replica.node.held_bytes() + restart_bytes > bytes_max || replica.awaits_space()
 }
 
 /// Whether proposals must wait until there are fewer entries, or a checkpoint has freed memory.

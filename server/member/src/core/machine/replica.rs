@@ -146,6 +146,11 @@ impl Replica {
             || (checkpoints.is_running() && checkpoints.fills_memory_of_restart())
     }
 
+    /// Whether the disk is full, and the memory for unwritten changes is used up. The member then takes no entries.
+    pub(super) fn awaits_space(&self) -> bool {
+        self.store.no_space() && self.stalls_apply()
+    }
+
     /// Whether a compaction and shrinking must not change the store now.
     pub(super) fn stalls_slices(&self) -> bool {
         self.store.is_forked() || self.lacks_space_and_memory()
@@ -258,11 +263,15 @@ impl Replica {
     /// Updates the gauges, and shows the handles which files entries wait for. `awaits_fork` means that a long entry
     /// waits for the running checkpoint.
     pub(super) fn publish_samples(&mut self, awaits_fork: bool) {
+        // A member that takes no entries has none to apply, and still answers reads. Only this shows its stall.
         let awaits_checkpoint = self.has_too_much_unwritten() || self.awaits_free_pages() || awaits_fork;
-        *lock(&self.shared.disk_waits) = [
-            self.node.awaited_log_position(),
-            awaits_checkpoint.then(|| self.shared.metrics.store_syncs.get_sample_count()),
-        ];
+        let store_position = if self.awaits_space() {
+            // The syncs of failed checkpoints are no progress.
+            Some(0)
+        } else {
+            awaits_checkpoint.then(|| self.shared.metrics.store_syncs.get_sample_count())
+        };
+        *lock(&self.shared.disk_waits) = [self.node.awaited_log_position(), store_position];
 
         self.shared.charge_leases();
         self.shared.logins.tokens.remove_expired(self.now);

@@ -10,6 +10,9 @@
 //!
 //! Lease renewals wait behind the input of their connection. So such a connection waits only briefly. It then moves to
 //! a second queue, whose turns are short because its requests are refused.
+//!
+//! A turn can enlarge a connection's buffers for good, even if its requests are refused. So while the process is about
+//! to be killed, the queues advance more slowly than the server closes connections.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,6 +36,8 @@ const TURN_TIME_MIN: Duration = Duration::from_millis(50);
 const TURN_TIME_MAX: Duration = Duration::from_secs(3);
 /// A lease of two seconds, which is the usual minimum, is renewed a little over a second before it would expire.
 const RENEWAL_DELAY_MAX: Duration = Duration::from_millis(800);
+/// The pause before a queued connection begins its turn while memory is critical: one round of closing connections.
+const CRITICAL_PAUSE: Duration = Duration::from_millis(200);
 
 /// What a connection's socket and its calls tell each other.
 #[derive(Debug, Default)]
@@ -81,7 +86,8 @@ impl Turn {
     fn new(budget: Arc<Pool>, calls: Arc<CallState>) -> Turn {
         let (begin, start) = oneshot::channel();
         let free_turn = budget.input_turns().try_reserve(1);
-        let start = free_turn.is_none().then_some(start);
+        let has_queued = free_turn.is_none();
+        let start = has_queued.then_some(start);
 
         let mut holding = JoinSet::new();
         holding.spawn(async move {
@@ -89,6 +95,10 @@ impl Turn {
                 Some(turn) => turn,
                 None => wait_for_turn(&budget, &calls).await,
             };
+            if has_queued && lasting::is_critical(&budget) {
+                sleep(CRITICAL_PAUSE).await;
+            }
+
             let _ = begin.send(());
             sleep(TURN_TIME_MIN).await;
             // Without a call, the request is in JSON, or has not passed TLS yet.
@@ -283,6 +293,20 @@ mod tests {
         read(&mut slow, 5000).await;
         read(&mut InputTurns::new(&pools, Arc::default()), 5000).await;
         assert_eq!(began.elapsed(), TURN_TIME_MIN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_queue_advances_slowly_while_the_process_is_about_to_be_killed() {
+        let (pools, _charges) = crowded_pools();
+        lasting::set_critical(pools.budget(), true);
+        let [mut first, mut second] = [(); 2].map(|()| InputTurns::new(&pools, Arc::default()));
+        let began = Instant::now();
+
+        assert!(read(&mut first, 15_000).now_or_never().is_some());
+        assert!(read(&mut second, 15_000).now_or_never().is_none());
+        first.record_write(|| 0);
+        read(&mut second, 15_000).await;
+        assert_eq!(began.elapsed(), Duration::from_millis(200));
     }
 
     #[tokio::test]

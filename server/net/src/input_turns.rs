@@ -36,7 +36,7 @@ const TURN_TIME_MIN: Duration = Duration::from_millis(50);
 const TURN_TIME_MAX: Duration = Duration::from_secs(3);
 /// A lease of two seconds, which is the usual minimum, is renewed a little over a second before it would expire.
 const RENEWAL_DELAY_MAX: Duration = Duration::from_millis(800);
-/// The pause before a queued connection begins its turn while memory is critical: one round of closing connections.
+/// The pause before each turn while memory is critical: one round of closing connections.
 const CRITICAL_PAUSE: Duration = Duration::from_millis(200);
 
 /// What a connection's socket and its calls tell each other.
@@ -85,9 +85,8 @@ struct Turn {
 impl Turn {
     fn new(budget: Arc<Pool>, calls: Arc<CallState>) -> Turn {
         let (begin, start) = oneshot::channel();
-        let free_turn = budget.input_turns().try_reserve(1);
-        let has_queued = free_turn.is_none();
-        let start = has_queued.then_some(start);
+        let free_turn = take_free_turn(&budget);
+        let start = free_turn.is_none().then_some(start);
 
         let mut holding = JoinSet::new();
         holding.spawn(async move {
@@ -95,10 +94,6 @@ impl Turn {
                 Some(turn) => turn,
                 None => wait_for_turn(&budget, &calls).await,
             };
-            if has_queued && lasting::is_critical(&budget) {
-                sleep(CRITICAL_PAUSE).await;
-            }
-
             let _ = begin.send(());
             sleep(TURN_TIME_MIN).await;
             // Without a call, the request is in JSON, or has not passed TLS yet.
@@ -118,7 +113,21 @@ impl Turn {
     }
 }
 
+/// Returns a turn that can begin at once. A slow thread ends each turn before the next is due, so a free one does not
+/// show that few connections have input.
+fn take_free_turn(budget: &Pool) -> Option<Reservation> {
+    if lasting::is_critical(budget) { None } else { budget.input_turns().try_reserve(1) }
+}
+
 async fn wait_for_turn(budget: &Pool, calls: &CallState) -> Reservation {
+    let turn = wait_in_queue(budget, calls).await;
+    if lasting::is_critical(budget) {
+        sleep(CRITICAL_PAUSE).await;
+    }
+    turn
+}
+
+async fn wait_in_queue(budget: &Pool, calls: &CallState) -> Reservation {
     let next_turn = budget.input_turns().reserve(1);
     if !calls.renews_leases.load(Relaxed) {
         return next_turn.await;
@@ -149,7 +158,7 @@ impl InputTurns {
         self.end_finished_turn(&queued_bytes);
         if self.turn.is_none() && lasting::is_scarce(&self.lasting) {
             // While a turn is free, it can be taken after the first read. That saves a system call.
-            let is_turn_free = self.budget.input_turns().try_reserve(1).is_some();
+            let is_turn_free = take_free_turn(&self.budget).is_some();
             let next_bytes = if is_turn_free { 0 } else { queued_bytes() };
             if self.unanswered_bytes + next_bytes > FREE_INPUT_BYTES {
                 self.turn = Some(Turn::new(Arc::clone(&self.budget), Arc::clone(&self.calls)));
@@ -302,11 +311,14 @@ mod tests {
         let [mut first, mut second] = [(); 2].map(|()| InputTurns::new(&pools, Arc::default()));
         let began = Instant::now();
 
-        assert!(read(&mut first, 15_000).now_or_never().is_some());
-        assert!(read(&mut second, 15_000).now_or_never().is_none());
+        assert!(poll_fn(|cx| first.poll_read(|| 15_000, cx)).now_or_never().is_none());
+        read(&mut first, 15_000).await;
+        assert_eq!(began.elapsed(), Duration::from_millis(200));
+
+        assert!(read(&mut second, 4000).now_or_never().is_some());
         first.record_write(|| 0);
         read(&mut second, 15_000).await;
-        assert_eq!(began.elapsed(), Duration::from_millis(200));
+        assert_eq!(began.elapsed(), Duration::from_millis(400));
     }
 
     #[tokio::test]

@@ -12,18 +12,19 @@
 //! a second queue, whose turns are short because its requests are refused.
 //!
 //! A turn can enlarge a connection's buffers for good, even if its requests are refused. So while the process is about
-//! to be killed, the queues advance more slowly than the server closes connections.
+//! to be killed, turns stand still until the server has closed connections. Each read checks that: on a thread that is
+//! short of CPU, seconds can pass between the beginning of a turn and its reads.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Sleep, sleep, timeout};
 use trilith_rpc::lasting;
 use trilith_rpc::pool::{Pool, Pools, Reservation};
 
@@ -36,8 +37,10 @@ const TURN_TIME_MIN: Duration = Duration::from_millis(50);
 const TURN_TIME_MAX: Duration = Duration::from_secs(3);
 /// A lease of two seconds, which is the usual minimum, is renewed a little over a second before it would expire.
 const RENEWAL_DELAY_MAX: Duration = Duration::from_millis(800);
-/// The pause before each turn while memory is critical: one round of closing connections.
+/// The pause before a connection checks again whether memory is critical: one round of closing connections.
 const CRITICAL_PAUSE: Duration = Duration::from_millis(200);
+/// After this many pauses in a row, closing connections has not helped. The requests are then read and refused.
+const CRITICAL_PAUSES_MAX: u32 = 50;
 
 /// What a connection's socket and its calls tell each other.
 #[derive(Debug, Default)]
@@ -78,6 +81,9 @@ struct Turn {
     start: Option<oneshot::Receiver<()>>,
     /// Whether the connection has sent output since then, and had no call left.
     is_answered: bool,
+    /// The current pause for critical memory, and their number since it was last not critical.
+    pause: Option<Pin<Box<Sleep>>>,
+    pauses: u32,
     /// Waits for the turn and holds it. It is a task, so that a connection which stops reading blocks no other.
     _holding: JoinSet<()>,
 }
@@ -85,7 +91,7 @@ struct Turn {
 impl Turn {
     fn new(budget: Arc<Pool>, calls: Arc<CallState>) -> Turn {
         let (begin, start) = oneshot::channel();
-        let free_turn = take_free_turn(&budget);
+        let free_turn = budget.input_turns().try_reserve(1);
         let start = free_turn.is_none().then_some(start);
 
         let mut holding = JoinSet::new();
@@ -98,10 +104,10 @@ impl Turn {
             sleep(TURN_TIME_MIN).await;
             // Without a call, the request is in JSON, or has not passed TLS yet.
             let is_unhurried = || !calls.has_calls.load(Relaxed) && !overload::needs_grant(&budget);
-            let may_pass_on = || calls.awaits_client() || is_unhurried();
+            let may_pass_on = || !lasting::is_critical(&budget) && (calls.awaits_client() || is_unhurried());
             let _ = timeout(TURN_TIME_MAX - TURN_TIME_MIN, overload::until(may_pass_on)).await;
         });
-        Turn { start, is_answered: false, _holding: holding }
+        Turn { start, is_answered: false, pause: None, pauses: 0, _holding: holding }
     }
 
     fn poll_start(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -111,23 +117,26 @@ impl Turn {
         self.start = None;
         Poll::Ready(())
     }
-}
 
-/// Returns a turn that can begin at once. A slow thread ends each turn before the next is due, so a free one does not
-/// show that few connections have input.
-fn take_free_turn(budget: &Pool) -> Option<Reservation> {
-    if lasting::is_critical(budget) { None } else { budget.input_turns().try_reserve(1) }
+    /// Ready unless the process is about to be killed.
+    fn poll_memory(&mut self, budget: &Pool, cx: &mut Context<'_>) -> Poll<()> {
+        while lasting::is_critical(budget) {
+            if self.pauses == CRITICAL_PAUSES_MAX {
+                return Poll::Ready(());
+            }
+            let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(CRITICAL_PAUSE)));
+            ready!(pause.as_mut().poll(cx));
+            self.pause = None;
+            self.pauses += 1;
+        }
+
+        self.pause = None;
+        self.pauses = 0;
+        Poll::Ready(())
+    }
 }
 
 async fn wait_for_turn(budget: &Pool, calls: &CallState) -> Reservation {
-    let turn = wait_in_queue(budget, calls).await;
-    if lasting::is_critical(budget) {
-        sleep(CRITICAL_PAUSE).await;
-    }
-    turn
-}
-
-async fn wait_in_queue(budget: &Pool, calls: &CallState) -> Reservation {
     let next_turn = budget.input_turns().reserve(1);
     if !calls.renews_leases.load(Relaxed) {
         return next_turn.await;
@@ -158,7 +167,8 @@ impl InputTurns {
         self.end_finished_turn(&queued_bytes);
         if self.turn.is_none() && lasting::is_scarce(&self.lasting) {
             // While a turn is free, it can be taken after the first read. That saves a system call.
-            let is_turn_free = take_free_turn(&self.budget).is_some();
+            let is_turn_free =
+                !lasting::is_critical(&self.budget) && self.budget.input_turns().try_reserve(1).is_some();
             let next_bytes = if is_turn_free { 0 } else { queued_bytes() };
             if self.unanswered_bytes + next_bytes > FREE_INPUT_BYTES {
                 self.turn = Some(Turn::new(Arc::clone(&self.budget), Arc::clone(&self.calls)));
@@ -167,9 +177,9 @@ impl InputTurns {
 
         let Some(turn) = &mut self.turn else { return Poll::Ready(()) };
         self.calls.is_drained.store(queued_bytes() == 0, Relaxed);
-        let started = turn.poll_start(cx);
-        self.calls.awaits_turn.store(started.is_pending(), Relaxed);
-        started
+        let may_read = turn.poll_start(cx).is_ready() && turn.poll_memory(&self.budget, cx).is_ready();
+        self.calls.awaits_turn.store(!may_read, Relaxed);
+        if may_read { Poll::Ready(()) } else { Poll::Pending }
     }
 
     pub(crate) fn record_read(&mut self, bytes: usize) {
@@ -305,20 +315,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_queue_advances_slowly_while_the_process_is_about_to_be_killed() {
+    async fn a_turn_stands_still_while_the_process_is_about_to_be_killed() {
+        let (pools, _charges) = crowded_pools();
+        let [mut large, mut small] = [(); 2].map(|()| InputTurns::new(&pools, Arc::default()));
+        read(&mut large, 15_000).await;
+
+        lasting::set_critical(pools.budget(), true);
+        assert!(read(&mut small, 4000).now_or_never().is_some());
+        assert!(timeout(Duration::from_secs(1), read(&mut large, 15_000)).await.is_err());
+
+        lasting::set_critical(pools.budget(), false);
+        assert!(read(&mut large, 15_000).now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn input_is_read_in_the_end_if_memory_stays_critical() {
         let (pools, _charges) = crowded_pools();
         lasting::set_critical(pools.budget(), true);
-        let [mut first, mut second] = [(); 2].map(|()| InputTurns::new(&pools, Arc::default()));
+        let mut turns = InputTurns::new(&pools, Arc::default());
         let began = Instant::now();
 
-        assert!(poll_fn(|cx| first.poll_read(|| 15_000, cx)).now_or_never().is_none());
-        read(&mut first, 15_000).await;
-        assert_eq!(began.elapsed(), Duration::from_millis(200));
-
-        assert!(read(&mut second, 4000).now_or_never().is_some());
-        first.record_write(|| 0);
-        read(&mut second, 15_000).await;
-        assert_eq!(began.elapsed(), Duration::from_millis(400));
+        poll_fn(|cx| turns.poll_read(|| 15_000, cx)).await;
+        assert_eq!(began.elapsed(), Duration::from_secs(10));
     }
 
     #[tokio::test]

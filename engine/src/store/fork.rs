@@ -7,6 +7,8 @@
 
 use std::mem::take;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use arc_swap::ArcSwap;
 
@@ -28,6 +30,7 @@ pub(super) struct Spilling {
     /// The dirty nodes that the fork shares with the published root, in bytes. Spilling them frees no memory.
     shared_bytes: usize,
     dirty_bytes_max: usize,
+    is_writing: Arc<AtomicBool>,
 }
 
 /// A fork of a store. It must go back to [`Store::merge`] or [`Store::discard`].
@@ -45,6 +48,11 @@ impl Fork {
     pub fn may_not_fit(&mut self) -> bool {
         self.0.sizes.measure_file(self.0.checkpoints.space());
         self.0.lacks_room_for_changes()
+    }
+
+    /// A flag that is set while the fork spills. With it, another thread can tell a hanging disk from a long delete.
+    pub fn spill_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.0.spilling.as_ref().expect("a fork can spill").is_writing)
     }
 
     /// Keeps all changes in memory, however large they are.
@@ -70,6 +78,7 @@ impl Store {
             base: checkpoints.space().in_use(),
             shared_bytes: self.dirty_bytes(),
             dirty_bytes_max: dirty_bytes_max.min(self.dirty.limit),
+            is_writing: Arc::default(),
         };
 
         Some(Fork(Box::new(Store {
@@ -142,7 +151,15 @@ impl Store {
         // The cache yields to the dirty nodes.
         self.state.source.end_batch(0);
         let own_bytes = self.dirty_bytes().saturating_sub(spilling.shared_bytes);
-        if !self.batch.is_empty() && own_bytes >= spilling.dirty_bytes_max { self.spill() } else { Ok(()) }
+        if self.batch.is_empty() || own_bytes < spilling.dirty_bytes_max {
+            return Ok(());
+        }
+
+        let is_writing = Arc::clone(&spilling.is_writing);
+        is_writing.store(true, Relaxed);
+        let spilled = self.spill();
+        is_writing.store(false, Relaxed);
+        spilled
     }
 
     fn spill(&mut self) -> Result<(), StoreError> {

@@ -1,6 +1,12 @@
 //! Forks: a transaction of any size takes bounded memory, and is all or nothing across errors and crashes.
 
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
 use trilith_disk::sim::{SimDisk, Survivors};
+use trilith_disk::{File, Layer, Layered};
 use trilith_testkit::Rng;
 
 use super::durable::checkpoint;
@@ -190,4 +196,43 @@ fn a_root_shows_each_state_within_a_transaction() {
         states,
         [(10, vec![9], 1), (11, vec![9, 1], 1), (11, vec![1], 0), (11, vec![], 0), (11, vec![1], 1)]
     );
+}
+
+/// Records the value of a flag at each sync.
+#[derive(Debug, Clone, Default)]
+struct FlagRecorder {
+    flag: Arc<Mutex<Option<Arc<AtomicBool>>>>,
+    values: Arc<Mutex<Vec<bool>>>,
+}
+
+impl Layer for FlagRecorder {
+    type FileState = FlagRecorder;
+
+    fn opened(&self, _: &Path) -> FlagRecorder {
+        self.clone()
+    }
+
+    fn sync_data(recorder: &FlagRecorder, file: &dyn File) -> io::Result<()> {
+        if let Some(flag) = &*recorder.flag.lock().unwrap() {
+            recorder.values.lock().unwrap().push(flag.load(Ordering::Relaxed));
+        }
+        file.sync_data()
+    }
+}
+
+#[test]
+fn a_fork_shows_that_it_spills_only_while_it_waits_for_the_disk() {
+    let disk = SimDisk::new();
+    let recorder = FlagRecorder::default();
+    let recording_disk = Arc::new(Layered(Arc::new(disk.clone()), recorder.clone()));
+    let mut store = filled_with(Options { disk: recording_disk, ..sim_options(&disk) }, seed(1));
+    let mut fork = store.fork(SPILL_BYTES).unwrap();
+    *recorder.flag.lock().unwrap() = Some(fork.spill_flag());
+
+    large_txn(fork.store()).unwrap();
+    let mut values_at_syncs = recorder.values.lock().unwrap().clone();
+    values_at_syncs.dedup();
+    assert_eq!(values_at_syncs, [true]);
+    assert!(!fork.spill_flag().load(Ordering::Relaxed));
+    store.merge(fork);
 }

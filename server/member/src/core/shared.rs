@@ -81,8 +81,6 @@ pub(super) struct Shared {
     pub(super) stats: Mutex<(usize, Stats)>,
     /// See `Handle::disk_waits`.
     pub(super) disk_waits: Mutex<[Option<u64>; 2]>,
-    /// See `Handle::entries_await_apply`.
-    pub(super) entries_await_apply: AtomicBool,
     pub(super) ready: watch::Sender<bool>,
     pub(super) leader_is_lost: watch::Sender<bool>,
     pub(super) fast_quorum: AtomicBool,
@@ -167,7 +165,6 @@ impl Shared {
             progress: Mutex::default(),
             stats: Mutex::default(),
             disk_waits: Mutex::default(),
-            entries_await_apply: AtomicBool::new(false),
             ready: watch::Sender::new(false),
             leader_is_lost: watch::Sender::new(false),
             fast_quorum: AtomicBool::new(true),

@@ -4,8 +4,7 @@
 //! blocked. It counts ticks instead of reading a clock, so a pause of the whole process is no stall.
 //!
 //! To tell idle from stuck, a member that applies nothing makes one linearizable read a second. A running long entry
-//! counts as progress, even if its own I/O hangs, until the member has no memory for the entries behind it. etcd members
-//! can prove a linearizable read, but show no full disk.
+//! counts as progress, even if its reads hang. etcd members can prove a linearizable read, but show no full disk.
 
 mod poll;
 
@@ -39,8 +38,6 @@ const POLL_TICKS: u32 = 2;
 const HAND_OVER_TICKS: u32 = 4;
 /// How long a change among the peers must last. They may be holding an election, or recover just before this member.
 const SETTLE_TICKS: u64 = 12;
-
-const NOT_APPLIED: &str = "committed entries are not applied";
 
 /// Starts the monitor's thread, which ends at `stop`.
 pub(super) fn spawn(core: Handle, peers: Transport, diversion: Diversion, stop: &Stop) -> io::Result<()> {
@@ -155,7 +152,7 @@ impl Monitor {
     }
 
     async fn detect_stalls(&self) {
-        let (mut timer, mut standstills) = (self.every(1), <[Standstill; 5]>::default());
+        let (mut timer, mut standstills) = (self.every(1), <[Standstill; 4]>::default());
         let mut reads_at_symptom = 0;
         // The applied index and the number of reads at which the member last stood still.
         let mut stuck_at = None;
@@ -170,8 +167,11 @@ impl Monitor {
                 (self.core.is_disk_full().then_some(0), FULL_DISK_TICKS, "the disk is full"),
                 (log, STALL_TICKS, "a write to the log does not finish"),
                 (store, STALL_TICKS, "a write to the database file does not finish"),
-                (self.should_progress().then_some(progress), STALL_TICKS, NOT_APPLIED),
-                (self.core.entries_await_apply().then_some(status.applied), STALL_TICKS, NOT_APPLIED),
+                (
+                    self.should_progress().then_some(progress),
+                    STALL_TICKS,
+                    "committed entries are not applied",
+                ),
             ];
             let mut found = None;
             for (standstill, (position, ticks_max, symptom)) in standstills.iter_mut().zip(symptoms) {
@@ -180,7 +180,7 @@ impl Monitor {
                 }
             }
 
-            let [_, log_hangs, store_hangs, applies_nothing, takes_no_entries] =
+            let [_, log_hangs, store_hangs, applies_nothing] =
                 standstills.each_ref().map(|standstill| standstill.ticks >= STALL_TICKS);
             self.is_stuck.set(applies_nothing);
 
@@ -199,8 +199,8 @@ impl Monitor {
             if applies_nothing {
                 stuck_at = position;
             }
-            let is_stuck_on_full_disk = self.core.is_disk_full() && stuck_at == position;
-            self.peers.set_halted(log_hangs || store_hangs || takes_no_entries || is_stuck_on_full_disk);
+            self.peers
+                .set_halted(log_hangs || store_hangs || (self.core.is_disk_full() && stuck_at == position));
         }
     }
 

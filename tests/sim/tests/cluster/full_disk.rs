@@ -76,12 +76,22 @@ fn fill_disk(sim: &World, number: u64) {
     disk.set_limit(Some(disk.used()));
 }
 
+/// A member that takes no entries must show a wait for its store that does not advance, or no leader hands over.
+fn assert_reports_standstill(sim: &mut World, number: u64) {
+    let store_waits = [(); 10].map(|()| {
+        sim.run_for(Duration::from_secs(1));
+        let [_, store_wait] = sim.handle(number).disk_waits();
+        store_wait
+    });
+    assert!(store_waits[0].is_some(), "the member must report that it is stalled");
+    assert_eq!(store_waits, [store_waits[0]; 10]);
+}
+
 fn assert_catches_up_with_space(sim: &mut World, number: u64, revision: i64) {
     sim.members[&number].disk.set_limit(None);
     sim.run_for(Duration::from_secs(10));
     sim.agree();
     assert_eq!(sim.handle(number).root().view().revision(), revision);
-    assert!(!sim.handle(number).entries_await_apply());
 }
 
 #[test]
@@ -101,7 +111,7 @@ fn a_follower_whose_store_is_full_logs_no_more_entries_than_a_restart_can_hold()
     let puts = (handle.status().last_index - written_index) / 2;
     let bytes = puts as usize * VALUE_BYTES;
     assert!((MEMORY_BYTES / 4..MEMORY_BYTES / 5 * 2).contains(&bytes), "a restart needs {bytes} bytes");
-    assert!(handle.entries_await_apply(), "the member must report that it takes no entries");
+    assert_reports_standstill(&mut sim, follower);
     assert_catches_up_with_space(&mut sim, follower, 2 * KEYS as i64 + 1);
 }
 
@@ -122,9 +132,7 @@ fn a_follower_whose_store_hangs_logs_no_more_entries_than_a_restart_can_hold() {
     let bytes = (status.last_index - index) as usize * VALUE_BYTES;
     assert!((MEMORY_BYTES / 5..MEMORY_BYTES / 3).contains(&bytes), "a restart needs {bytes} bytes");
     assert_eq!(status.applied, status.last_index);
-    sim.run_for(Duration::from_secs(1));
-    let [_, store_wait] = sim.handle(follower).disk_waits();
-    assert!(store_wait.is_some(), "the member must report that it is stalled");
+    assert_reports_standstill(&mut sim, follower);
 
     sim.members.get_mut(&follower).unwrap().disk_faults.sync_time = Duration::ZERO;
     assert_eq!(sim.agree(), index + 2 * KEYS);
@@ -144,7 +152,7 @@ fn a_full_store_takes_changes_until_its_process_is_nearly_out_of_memory() {
     (0..10).for_each(|key| rewrite(&mut sim, leader, key));
     assert_eq!(handle.root().view().revision(), PUTS as i64 + 1);
     assert_eq!(handle.status().last_index, index);
-    assert!(handle.entries_await_apply(), "the member must report that it takes no entries");
+    assert_reports_standstill(&mut sim, follower);
     assert_catches_up_with_space(&mut sim, follower, PUTS as i64 + 11);
 }
 

@@ -177,8 +177,6 @@ fn a_paused_follower_completes_the_quorum_until_it_is_at_its_bound() {
     let calls = start_puts(&mut world, leader, 400);
     assert_is_at_its_bound(&world, paused, index);
     assert_eq!(handle.status().applied, world.handle(paused).status().last_index);
-    assert!(world.handle(paused).entries_await_apply());
-    assert!(!handle.entries_await_apply(), "the leader only waits for its quorum");
 
     suspend_jobs(&mut world, paused, false);
     assert_all_succeed(&mut world, calls);
@@ -194,10 +192,7 @@ fn a_paused_leader_holds_the_writes_of_its_followers() {
 
     let calls = start_puts(&mut world, follower, 300);
     assert_is_at_its_bound(&world, leader, index);
-    world.run_for(Duration::from_millis(200));
-    assert!(world.handle(leader).entries_await_apply());
 
     suspend_jobs(&mut world, leader, false);
     assert_all_succeed(&mut world, calls);
-    assert!(!world.handle(leader).entries_await_apply());
 }

@@ -12,7 +12,6 @@ mod requests;
 mod startup_repair;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use trilith_engine::{Reader, Root};
@@ -183,11 +182,6 @@ impl Handle {
     /// counter that stands still shows a disk that hangs.
     pub fn disk_waits(&self) -> [Option<u64>; 2] {
         *lock(&self.shared.disk_waits)
-    }
-
-    /// Whether the member has no memory for new entries until it can apply others.
-    pub fn entries_await_apply(&self) -> bool {
-        self.shared.entries_await_apply.load(Ordering::Relaxed)
     }
 
     /// Whether this member is applying a long entry, such as the delete of a large range. Later entries wait for it.

@@ -4,8 +4,6 @@
 //! commit. A member at its bound acknowledges entries only as fast as it applies and logs them, and the quorum may
 //! need it. So the bound grows with the memory.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use trilith_proto::raftpb::{Message, MessageType};
 
 use super::replica::Replica;
@@ -23,14 +21,6 @@ fn is_full(replica: &Replica) -> bool {
     let status = replica.node.status();
     let restart_bytes = status.last.saturating_sub(status.applied) as usize * RESTART_BYTES_PER_ENTRY;
     replica.node.held_bytes() + restart_bytes > bytes_max || replica.awaits_space()
-}
-
-/// Shows the handles whether this member takes no entries until it has applied others. It may still answer reads, so
-/// nothing else reveals that. The waits for the log and for a checkpoint are among the disk's.
-pub(super) fn publish_state(replica: &Replica) {
-    let status = replica.node.status();
-    let awaits_apply = replica.awaits_space() || (status.applied < status.commit && is_full(replica));
-    replica.shared.entries_await_apply.store(awaits_apply, Relaxed);
 }
 
 /// Whether proposals must wait until there are fewer entries, or a checkpoint has freed memory.

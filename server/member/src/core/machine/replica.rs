@@ -260,14 +260,17 @@ impl Replica {
         self.node.campaign_in_turn();
     }
 
-    /// Updates the gauges, and shows the handles which files entries wait for. `awaits_fork` means that a long entry
-    /// waits for the running checkpoint.
-    pub(super) fn publish_samples(&mut self, awaits_fork: bool) {
-        let awaits_checkpoint = self.has_too_much_unwritten() || self.awaits_free_pages() || awaits_fork;
-        *lock(&self.shared.disk_waits) = [
-            self.node.awaited_log_position(),
-            awaits_checkpoint.then(|| self.shared.metrics.store_syncs.get_sample_count()),
-        ];
+    /// Updates the gauges, and shows the handles which files entries wait for.
+    pub(super) fn publish_samples(&mut self, long_entry_awaits_disk: bool) {
+        // A member that takes no entries has none to apply, and still answers reads. Only this shows its stall.
+        let awaits_file = self.has_too_much_unwritten() || self.awaits_free_pages() || long_entry_awaits_disk;
+        let store_position = if self.awaits_space() {
+            // The syncs of failed checkpoints are no progress.
+            Some(0)
+        } else {
+            awaits_file.then(|| self.shared.metrics.store_syncs.get_sample_count())
+        };
+        *lock(&self.shared.disk_waits) = [self.node.awaited_log_position(), store_position];
 
         self.shared.charge_leases();
         self.shared.logins.tokens.remove_expired(self.now);

@@ -13,6 +13,8 @@
 //! for entries that revoke its lease. Both still confirm the leader.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -77,6 +79,8 @@ impl Progress {
 pub(super) struct LongEntry {
     stage: Stage,
     remedy: Remedy,
+    /// Set while the latest fork spills.
+    is_spilling: Arc<AtomicBool>,
     /// The bounds of the entry's changes, from its merge until they are published.
     pub(super) changed_keys: Option<RangeInclusive<Bytes>>,
 }
@@ -120,8 +124,13 @@ impl LongEntry {
 
 impl Applier {
     /// Whether a long entry waits for its fork of the store.
-    pub(crate) fn awaits_fork(&self) -> bool {
+    pub(super) fn awaits_fork(&self) -> bool {
         matches!(self.long_entry.stage, Stage::Waiting(..))
+    }
+
+    /// Whether a long entry waits for the store's file: for a checkpoint before its fork, or for its own spill.
+    pub(crate) fn long_entry_awaits_disk(&self) -> bool {
+        self.awaits_fork() || self.long_entry.is_spilling.load(Ordering::Relaxed)
     }
 
     /// Forks the store for the waiting entry, if there is one and the store allows it.
@@ -144,6 +153,7 @@ impl Applier {
         if self.long_entry.remedy == Remedy::Memory {
             fork.forbid_spills();
         }
+        self.long_entry.is_spilling = fork.spill_flag();
         let Stage::Waiting(request, write) = std::mem::take(&mut self.long_entry.stage) else {
             unreachable!("the stage was checked above")
         };

@@ -176,8 +176,12 @@ impl InputTurns {
         }
 
         let Some(turn) = &mut self.turn else { return Poll::Ready(()) };
-        self.calls.is_drained.store(queued_bytes() == 0, Relaxed);
-        let may_read = turn.poll_start(cx).is_ready() && turn.poll_memory(&self.budget, cx).is_ready();
+        let next_bytes = queued_bytes();
+        self.calls.is_drained.store(next_bytes == 0, Relaxed);
+        // Renewals and pings must not wait for memory because an earlier request still has the turn.
+        let is_small = next_bytes <= FREE_INPUT_BYTES;
+        let may_read =
+            turn.poll_start(cx).is_ready() && (is_small || turn.poll_memory(&self.budget, cx).is_ready());
         self.calls.awaits_turn.store(!may_read, Relaxed);
         if may_read { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -322,6 +326,7 @@ mod tests {
 
         lasting::set_critical(pools.budget(), true);
         assert!(read(&mut small, 4000).now_or_never().is_some());
+        assert!(read(&mut large, 100).now_or_never().is_some());
         assert!(timeout(Duration::from_secs(1), read(&mut large, 15_000)).await.is_err());
 
         lasting::set_critical(pools.budget(), false);

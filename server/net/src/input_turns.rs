@@ -10,17 +10,21 @@
 //!
 //! Lease renewals wait behind the input of their connection. So such a connection waits only briefly. It then moves to
 //! a second queue, whose turns are short because its requests are refused.
+//!
+//! A turn can enlarge a connection's buffers for good, even if its requests are refused. So while connections are
+//! about to get the process killed, turns stand still until the server has closed some. Each read checks that: on a
+//! thread that is short of CPU, seconds can pass between the beginning of a turn and its reads.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Sleep, sleep, timeout};
 use trilith_rpc::lasting;
 use trilith_rpc::pool::{Pool, Pools, Reservation};
 
@@ -33,6 +37,10 @@ const TURN_TIME_MIN: Duration = Duration::from_millis(50);
 const TURN_TIME_MAX: Duration = Duration::from_secs(3);
 /// A lease of two seconds, which is the usual minimum, is renewed a little over a second before it would expire.
 const RENEWAL_DELAY_MAX: Duration = Duration::from_millis(800);
+/// The pause before a connection checks again whether memory is critical: one round of closing connections.
+const CRITICAL_PAUSE: Duration = Duration::from_millis(200);
+/// After this many pauses in a row, closing connections has not helped. The requests are then read and refused.
+const CRITICAL_PAUSES_MAX: u32 = 50;
 
 /// What a connection's socket and its calls tell each other.
 #[derive(Debug, Default)]
@@ -73,12 +81,15 @@ struct Turn {
     start: Option<oneshot::Receiver<()>>,
     /// Whether the connection has sent output since then, and had no call left.
     is_answered: bool,
+    /// The current pause for critical memory, and their number since it was last not critical.
+    pause: Option<Pin<Box<Sleep>>>,
+    pauses: u32,
     /// Waits for the turn and holds it. It is a task, so that a connection which stops reading blocks no other.
     _holding: JoinSet<()>,
 }
 
 impl Turn {
-    fn new(budget: Arc<Pool>, calls: Arc<CallState>) -> Turn {
+    fn new(connections: Arc<Pool>, budget: Arc<Pool>, calls: Arc<CallState>) -> Turn {
         let (begin, start) = oneshot::channel();
         let free_turn = budget.input_turns().try_reserve(1);
         let start = free_turn.is_none().then_some(start);
@@ -93,10 +104,11 @@ impl Turn {
             sleep(TURN_TIME_MIN).await;
             // Without a call, the request is in JSON, or has not passed TLS yet.
             let is_unhurried = || !calls.has_calls.load(Relaxed) && !overload::needs_grant(&budget);
-            let may_pass_on = || calls.awaits_client() || is_unhurried();
+            let may_pass_on =
+                || !lasting::awaits_closing(&connections) && (calls.awaits_client() || is_unhurried());
             let _ = timeout(TURN_TIME_MAX - TURN_TIME_MIN, overload::until(may_pass_on)).await;
         });
-        Turn { start, is_answered: false, _holding: holding }
+        Turn { start, is_answered: false, pause: None, pauses: 0, _holding: holding }
     }
 
     fn poll_start(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -104,6 +116,23 @@ impl Turn {
             return Poll::Pending;
         }
         self.start = None;
+        Poll::Ready(())
+    }
+
+    /// Ready unless the server must first close connections to stay alive.
+    fn poll_memory(&mut self, connections: &Pool, cx: &mut Context<'_>) -> Poll<()> {
+        while lasting::awaits_closing(connections) {
+            if self.pauses == CRITICAL_PAUSES_MAX {
+                return Poll::Ready(());
+            }
+            let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(CRITICAL_PAUSE)));
+            ready!(pause.as_mut().poll(cx));
+            self.pause = None;
+            self.pauses += 1;
+        }
+
+        self.pause = None;
+        self.pauses = 0;
         Poll::Ready(())
     }
 }
@@ -139,18 +168,32 @@ impl InputTurns {
         self.end_finished_turn(&queued_bytes);
         if self.turn.is_none() && lasting::is_scarce(&self.lasting) {
             // While a turn is free, it can be taken after the first read. That saves a system call.
-            let is_turn_free = self.budget.input_turns().try_reserve(1).is_some();
+            let is_turn_free =
+                !lasting::is_critical(&self.budget) && self.budget.input_turns().try_reserve(1).is_some();
             let next_bytes = if is_turn_free { 0 } else { queued_bytes() };
             if self.unanswered_bytes + next_bytes > FREE_INPUT_BYTES {
-                self.turn = Some(Turn::new(Arc::clone(&self.budget), Arc::clone(&self.calls)));
+                self.turn = Some(Turn::new(
+                    Arc::clone(&self.lasting),
+                    Arc::clone(&self.budget),
+                    Arc::clone(&self.calls),
+                ));
             }
         }
 
         let Some(turn) = &mut self.turn else { return Poll::Ready(()) };
-        self.calls.is_drained.store(queued_bytes() == 0, Relaxed);
-        let started = turn.poll_start(cx);
-        self.calls.awaits_turn.store(started.is_pending(), Relaxed);
-        started
+        let next_bytes = queued_bytes();
+        self.calls.is_drained.store(next_bytes == 0, Relaxed);
+        // Renewals and pings must not wait for memory because an earlier request still has the turn.
+        let is_small = next_bytes <= FREE_INPUT_BYTES;
+        let may_read =
+            turn.poll_start(cx).is_ready() && (is_small || turn.poll_memory(&self.lasting, cx).is_ready());
+        self.calls.awaits_turn.store(!may_read, Relaxed);
+        if may_read { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Whether the last attempt to read had to wait.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.calls.awaits_turn.load(Relaxed)
     }
 
     pub(crate) fn record_read(&mut self, bytes: usize) {
@@ -283,6 +326,46 @@ mod tests {
         read(&mut slow, 5000).await;
         read(&mut InputTurns::new(&pools, Arc::default()), 5000).await;
         assert_eq!(began.elapsed(), TURN_TIME_MIN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_turn_stands_still_while_the_process_is_about_to_be_killed() {
+        let (pools, _charges) = crowded_pools();
+        let [mut large, mut small] = [(); 2].map(|()| InputTurns::new(&pools, Arc::default()));
+        read(&mut large, 15_000).await;
+
+        lasting::set_critical(&pools.connections, true);
+        assert!(read(&mut small, 4000).now_or_never().is_some());
+        assert!(read(&mut large, 100).now_or_never().is_some());
+        assert!(timeout(Duration::from_secs(1), read(&mut large, 15_000)).await.is_err());
+
+        lasting::set_critical(&pools.connections, false);
+        assert!(read(&mut large, 15_000).now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn input_is_read_in_the_end_if_memory_stays_critical() {
+        let (pools, _charges) = crowded_pools();
+        lasting::set_critical(&pools.connections, true);
+        let mut turns = InputTurns::new(&pools, Arc::default());
+        let began = Instant::now();
+
+        poll_fn(|cx| turns.poll_read(|| 15_000, cx)).await;
+        assert_eq!(began.elapsed(), Duration::from_secs(10));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn input_does_not_wait_for_memory_that_closing_connections_cannot_free() {
+        let pools = Pools::new(512 << 10);
+        let mut leases = pools.connections.charge(0);
+        pools.charge_leases(&mut leases, 500);
+        let _uncharged = pools.connections.charge(128 << 10);
+        lasting::set_uncharged(&pools.connections, 128 << 10);
+        lasting::set_critical(&pools.connections, true);
+
+        let mut turns = InputTurns::new(&pools, Arc::default());
+        assert!(read(&mut turns, 15_000).now_or_never().is_some());
+        assert!(turns.turn.is_some());
     }
 
     #[tokio::test]

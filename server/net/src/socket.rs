@@ -14,6 +14,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use rustix::net::RecvFlags;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
@@ -192,6 +193,16 @@ impl Kind {
         let queued = self.descriptor().and_then(|socket| rustix::io::ioctl_fionread(socket).ok());
         queued.unwrap_or(0) as usize
     }
+
+    /// Whether the runtime has seen the other side close the connection. Its last input may still be queued.
+    fn has_hung_up(&self) -> bool {
+        let readiness = match self {
+            Kind::Tcp(socket) => socket.ready(Interest::READABLE).now_or_never(),
+            Kind::Unix(socket) => socket.ready(Interest::READABLE).now_or_never(),
+            Kind::Detached => None,
+        };
+        matches!(readiness, Some(Ok(ready)) if ready.is_read_closed())
+    }
 }
 
 /// Any kind of connection.
@@ -359,6 +370,10 @@ impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if let Some(turns) = &mut this.turns {
+            // Nobody would get the responses. After an overload, thousands of such connections can fill the queue.
+            if turns.is_waiting() && this.kind.has_hung_up() {
+                return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+            }
             ready!(turns.poll_read(|| this.kind.queued_bytes(), cx));
         }
 
@@ -405,7 +420,13 @@ impl AsyncWrite for Socket {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use trilith_rpc::pool::Pools;
+
     use super::*;
+    use crate::input_turns::FREE_INPUT_BYTES;
 
     #[tokio::test]
     async fn connect_uses_the_source_address() {
@@ -432,6 +453,35 @@ mod tests {
         let Kind::Tcp(socket) = &accepted.kind else { panic!("not a TCP socket") };
         let written: usize = std::iter::from_fn(|| rustix::io::write(socket, &[0; 4096]).ok()).sum();
         assert!((16 << 10..256 << 10).contains(&written), "{written}");
+    }
+
+    #[tokio::test]
+    async fn input_is_dropped_if_its_client_leaves_while_it_waits_for_its_turn() {
+        let pools = Pools::new(512 << 10);
+        let _other_connections = pools.connections.charge(256 << 10);
+        let listener = Listener::bind(&Url::parse("http://127.0.0.1:0").unwrap(), false).unwrap();
+        let mut input = vec![0; 2 * FREE_INPUT_BYTES];
+
+        for (leaves, expected) in [(false, Ok(input.len())), (true, Err(io::ErrorKind::ConnectionAborted))] {
+            let other_turn = pools.budget().input_turns().charge(pools.budget().input_turns().limit());
+            let mut client = TcpStream::connect(listener.local_addr().unwrap().unwrap()).await.unwrap();
+            let mut accepted = listener.accept().await.unwrap();
+            accepted.take_turns(InputTurns::new(&pools, Arc::default()));
+            client.write_all(&input).await.unwrap();
+            while accepted.kind.queued_bytes() < input.len() {
+                tokio::task::yield_now().await;
+            }
+            assert!(accepted.read(&mut input).now_or_never().is_none());
+
+            if leaves {
+                drop(client);
+                while !accepted.kind.has_hung_up() {
+                    tokio::task::yield_now().await;
+                }
+            }
+            drop(other_turn);
+            assert_eq!(accepted.read(&mut input).await.map_err(|error| error.kind()), expected);
+        }
     }
 
     #[tokio::test]

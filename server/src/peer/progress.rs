@@ -28,6 +28,8 @@ pub(crate) enum PeerHealth {
         /// etcd and older releases do not report them.
         connected: Option<Vec<u64>>,
     },
+    /// It takes clients. As the leader, it could neither write nor renew a lease until it has applied that entry.
+    InLongEntry,
     /// It can vote and lead, but takes no clients yet. Under a stalled leader, it never will.
     Starting,
     Stalled,
@@ -35,7 +37,8 @@ pub(crate) enum PeerHealth {
     Unknown,
 }
 
-/// Responds with 200 after a linearizable read, or 425 while this member starts. 503 says that it is stalled itself.
+/// Responds with 200 after a linearizable read, with 425 while this member starts, or with 423 while it applies a long
+/// entry. 503 says that it is stalled itself.
 pub(super) async fn respond(
     registry: &Registry,
     handle: &Handle,
@@ -46,6 +49,9 @@ pub(super) async fn respond(
     match handle.read_point_of_core().await {
         Ok(()) if !handle.is_ready() => {
             Err(ErrorResponse::new(StatusCode::TOO_EARLY, "this member is starting"))
+        }
+        Ok(()) if handle.is_in_long_entry() => {
+            Err(ErrorResponse::new(StatusCode::LOCKED, "this member is applying a long entry"))
         }
         Ok(()) => Ok(with_type("application/json", json!(connected_members(registry, handle)).to_string())),
         Err(status) => Err(ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, status.message)),
@@ -74,6 +80,7 @@ pub(super) async fn fetch(link: &Link, urls: &[String]) -> PeerHealth {
             Ok(body) => return PeerHealth::Serving { connected: serde_json::from_slice(&body).ok() },
             // etcd 3.4 may have neither path. It would have exited if its disk were full.
             Err(PeerError::Refused { code: 404, .. }) => return PeerHealth::Serving { connected: None },
+            Err(PeerError::Refused { code: 423, .. }) => return PeerHealth::InLongEntry,
             Err(PeerError::Refused { code: 425, .. }) => return PeerHealth::Starting,
             Err(PeerError::Refused { code: 503, .. }) => return PeerHealth::Stalled,
             Err(error) => log::debug!(error:%; "a peer has not confirmed that it makes progress"),

@@ -81,6 +81,8 @@ pub(super) struct Shared {
     pub(super) stats: Mutex<(usize, Stats)>,
     /// See `Handle::disk_waits`.
     pub(super) disk_waits: Mutex<[Option<u64>; 2]>,
+    /// See `Handle::is_at_entry_bound`.
+    pub(super) is_at_entry_bound: AtomicBool,
     pub(super) ready: watch::Sender<bool>,
     pub(super) leader_is_lost: watch::Sender<bool>,
     pub(super) fast_quorum: AtomicBool,
@@ -165,6 +167,7 @@ impl Shared {
             progress: Mutex::default(),
             stats: Mutex::default(),
             disk_waits: Mutex::default(),
+            is_at_entry_bound: AtomicBool::new(false),
             ready: watch::Sender::new(false),
             leader_is_lost: watch::Sender::new(false),
             fast_quorum: AtomicBool::new(true),

@@ -51,6 +51,7 @@ pub(super) fn spawn(core: Handle, peers: Transport, diversion: Diversion, stop: 
             ticks: Cell::new(0),
             reads: Cell::new(0),
             is_stuck: Cell::new(false),
+            is_backlogged: Cell::new(false),
             stall: Cell::new(None),
         };
         tokio::select! {
@@ -96,6 +97,8 @@ struct Monitor {
     reads: Cell<u64>,
     /// See [`Poll::is_stuck`].
     is_stuck: Cell<bool>,
+    /// See [`Poll::is_backlogged`].
+    is_backlogged: Cell<bool>,
     /// The latest symptom, from the beginning of a stall until the member has caught up.
     stall: Cell<Option<&'static str>>,
 }
@@ -156,6 +159,7 @@ impl Monitor {
         let mut reads_at_symptom = 0;
         // The applied index and the number of reads at which the member last stood still.
         let mut stuck_at = None;
+        let mut backlog = Standstill::default();
         loop {
             timer.tick().await;
             self.ticks.set(self.ticks.get() + 1);
@@ -184,11 +188,16 @@ impl Monitor {
                 standstills.each_ref().map(|standstill| standstill.ticks >= STALL_TICKS);
             self.is_stuck.set(applies_nothing);
 
+            // That is no stall: on healthy disks, the other members are inside the same entry.
+            let is_in_long_entry = self.core.is_in_long_entry();
+            let has_backlog = is_in_long_entry && self.core.is_at_entry_bound();
+            self.is_backlogged.set(backlog.tick(has_backlog.then_some(status.applied)) >= STALL_TICKS);
+
             // A member that starts has no clients to send away, but it already votes, and may lead.
             if found.is_some() && self.core.is_ready() {
                 self.stall.set(found);
                 reads_at_symptom = self.reads.get();
-            } else if self.reads.get() > reads_at_symptom && !self.core.is_disk_full() {
+            } else if self.reads.get() > reads_at_symptom && !self.core.is_disk_full() && !is_in_long_entry {
                 self.stall.set(None);
                 self.divert(None);
             }
@@ -214,7 +223,7 @@ impl Monitor {
             self.peers.set_blocked(is_blocked);
             if self.stall.get().is_none() {
                 confirmed_at = None;
-                if self.is_leader() && is_blocked {
+                if self.is_leader() && (is_blocked || self.is_backlogged.get()) {
                     self.hand_over(&self.poll_peers().await).await;
                 }
                 continue;
@@ -260,6 +269,7 @@ impl Monitor {
             is_stalled: self.stall.get().is_some(),
             is_stuck: self.is_stuck.get(),
             is_halted: self.is_halted(),
+            is_backlogged: self.is_backlogged.get(),
             quorum: voters.quorum.max(1),
             others: voters.others.iter().map(voter).collect(),
         }

@@ -30,11 +30,12 @@ pub(super) struct Voter {
 
 impl Voter {
     fn serves(&self) -> bool {
-        matches!(self.health, PeerHealth::Serving { .. })
+        matches!(self.health, PeerHealth::Serving { .. } | PeerHealth::InLongEntry)
     }
 
+    /// Whether a new leader can count on it. A voter in a long entry may have no memory for further entries.
     fn is_sound(&self) -> bool {
-        !self.is_halted && self.health != PeerHealth::Stalled
+        !self.is_halted && !matches!(self.health, PeerHealth::Stalled | PeerHealth::InLongEntry)
     }
 }
 
@@ -45,6 +46,8 @@ pub(super) struct Poll {
     /// Whether this member has neither read nor applied anything for a while in this term.
     pub(super) is_stuck: bool,
     pub(super) is_halted: bool,
+    /// Whether this member has for a while taken no entries, because a long entry holds up those that it has.
+    pub(super) is_backlogged: bool,
     /// The majority of all voters, including this member if it is one.
     pub(super) quorum: usize,
     pub(super) others: Vec<Voter>,
@@ -95,7 +98,8 @@ impl Poll {
     pub(super) fn proven_successor(&self) -> Option<u64> {
         self.longest_log(|candidate| {
             let PeerHealth::Serving { connected: Some(connected) } = &candidate.health else { return false };
-            let own_vote = usize::from(!self.is_stalled && connected.contains(&self.own_id));
+            let takes_entries = !self.is_stalled && !self.is_backlogged;
+            let own_vote = usize::from(takes_entries && connected.contains(&self.own_id));
             own_vote + self.count(|voter| voter.is_sound() && connected.contains(&voter.id)) >= self.quorum
         })
     }
@@ -104,7 +108,12 @@ impl Poll {
     /// only a blocked leader hands over without any sign of another quorum.
     pub(super) fn successor(&self) -> Option<u64> {
         if !self.is_stalled && !self.is_blocked() {
-            return None;
+            return self.proven_successor().filter(|_| self.is_backlogged);
+        }
+
+        // This member may still renew leases. A successor could not until a quorum has applied that entry.
+        if self.others.iter().any(|voter| voter.health == PeerHealth::InLongEntry) {
+            return self.proven_successor();
         }
 
         // Before the first commit of a term, no member can read, so all seem stalled. An election cannot do harm then.
@@ -167,6 +176,7 @@ mod tests {
                 is_stalled,
                 is_stuck: false,
                 is_halted,
+                is_backlogged: false,
                 quorum: voters / 2 + 1,
                 others: others.to_vec(),
             }
@@ -186,10 +196,48 @@ mod tests {
         assert_eq!(with(serving(3, &[1, 2, 3])), [None; 3]);
     }
 
+    #[test]
+    fn a_stalled_leader_waits_until_a_quorum_has_applied_a_long_entry() {
+        let deleting = |id| voter(id, PeerHealth::InLongEntry);
+        assert_eq!(successors(&[deleting(2), deleting(3)]), [None; 3]);
+        assert_eq!(successors(&[serving(2, &[1, 2, 3]), deleting(3)]), [None; 3]);
+
+        let done = |id| serving(id, &[1, 2, 3, 4, 5]);
+        assert_eq!(successors(&[done(2), done(3), done(4), deleting(5)]), [None, Some(4), Some(4)]);
+    }
+
+    #[test]
+    fn a_backlogged_leader_hands_over_only_to_a_quorum_that_writes_without_it() {
+        let successor = |third| {
+            let others = vec![serving(2, &[1, 2, 3]), third];
+            Poll {
+                own_id: 1,
+                is_stalled: false,
+                is_stuck: false,
+                is_halted: false,
+                is_backlogged: true,
+                quorum: 2,
+                others,
+            }
+            .successor()
+        };
+        assert_eq!(successor(serving(3, &[1, 2, 3])), Some(3));
+        assert_eq!(successor(voter(3, PeerHealth::InLongEntry)), None);
+        assert_eq!(successor(halted(3)), None);
+    }
+
     /// The successor of a leader that needs a halted voter, and has committed nothing in its term.
     fn successor_when_stuck(second: Voter) -> Option<u64> {
         let others = vec![second, halted(3), cut_off(4), cut_off(5)];
-        let poll = Poll { own_id: 1, is_stalled: true, is_stuck: true, is_halted: false, quorum: 3, others };
+        let poll = Poll {
+            own_id: 1,
+            is_stalled: true,
+            is_stuck: true,
+            is_halted: false,
+            is_backlogged: false,
+            quorum: 3,
+            others,
+        };
         let successor = poll.successor();
         assert_eq!(
             Poll { is_halted: true, ..poll }.successor(),

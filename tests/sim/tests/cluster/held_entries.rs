@@ -192,7 +192,11 @@ fn a_paused_leader_holds_the_writes_of_its_followers() {
 
     let calls = start_puts(&mut world, follower, 300);
     assert_is_at_its_bound(&world, leader, index);
+    world.run_for(Duration::from_millis(200));
+    assert!(world.handle(leader).is_at_entry_bound());
 
     suspend_jobs(&mut world, leader, false);
     assert_all_succeed(&mut world, calls);
+    world.run_for(Duration::from_millis(200));
+    assert!(!world.handle(leader).is_at_entry_bound());
 }

@@ -12,6 +12,7 @@ mod requests;
 mod startup_repair;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use trilith_engine::{Reader, Root};
@@ -182,6 +183,11 @@ impl Handle {
     /// counter that stands still shows a disk that hangs.
     pub fn disk_waits(&self) -> [Option<u64>; 2] {
         *lock(&self.shared.disk_waits)
+    }
+
+    /// Whether this member has no memory for further entries. A leader then delays the proposals of all members.
+    pub fn is_at_entry_bound(&self) -> bool {
+        self.shared.is_at_entry_bound.load(Ordering::Relaxed)
     }
 
     /// Whether this member is applying a long entry, such as the delete of a large range. Later entries wait for it.

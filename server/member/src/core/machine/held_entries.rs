@@ -4,6 +4,8 @@
 //! commit. A member at its bound acknowledges entries only as fast as it applies and logs them, and the quorum may
 //! need it. So the bound grows with the memory.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use trilith_proto::raftpb::{Message, MessageType};
 
 use super::replica::Replica;
@@ -21,6 +23,11 @@ fn is_full(replica: &Replica) -> bool {
     let status = replica.node.status();
     let restart_bytes = status.last.saturating_sub(status.applied) as usize * RESTART_BYTES_PER_ENTRY;
     replica.node.held_bytes() + restart_bytes > bytes_max || replica.awaits_space()
+}
+
+/// Shows the handles whether this member is at its bound.
+pub(super) fn publish_state(replica: &Replica) {
+    replica.shared.is_at_entry_bound.store(is_full(replica), Relaxed);
 }
 
 /// Whether proposals must wait until there are fewer entries, or a checkpoint has freed memory.

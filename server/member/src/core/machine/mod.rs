@@ -272,6 +272,7 @@ impl Core {
 
         *lock(&replica.shared.stats) = (proposer.proposals.len(), replica.node.log_stats());
         replica.publish_samples(applier.long_entry_awaits_disk());
+        held_entries::publish_state(replica);
 
         proposer.propose_auto_compaction(replica);
         self.repair.run_timers(replica, &mut applier.stall);

@@ -277,10 +277,11 @@ impl Monitor {
 
     /// Asks the other voters, until it is clear whether they form a quorum that serves, and which of them can lead.
     async fn poll_peers(&self) -> Poll {
+        let applied = self.core.status().applied;
         let mut requests = JoinSet::new();
         for peer in self.voters.borrow().others.iter().cloned() {
             let peers = self.peers.clone();
-            requests.spawn_local(async move { (peer.id, peers.health_of(&peer).await) });
+            requests.spawn_local(async move { (peer.id, peers.health_of(&peer, applied).await) });
         }
 
         let mut responses = BTreeMap::new();

@@ -33,9 +33,13 @@ impl Voter {
         matches!(self.health, PeerHealth::Serving { .. } | PeerHealth::InLongEntry)
     }
 
-    /// Whether a new leader can count on it. A voter in a long entry may have no memory for further entries.
     fn is_sound(&self) -> bool {
-        !self.is_halted && !matches!(self.health, PeerHealth::Stalled | PeerHealth::InLongEntry)
+        !self.is_halted && self.health != PeerHealth::Stalled
+    }
+
+    /// Whether it has shown that no long entry holds it up. etcd shows that by its linearizable read.
+    fn has_caught_up(&self) -> bool {
+        !self.is_halted && matches!(self.health, PeerHealth::Serving { .. })
     }
 }
 
@@ -94,26 +98,36 @@ impl Poll {
         self.is_halted || self.needs_halted_voter()
     }
 
+    /// Whether a long entry is being applied. This member may then still renew leases, while a successor could not
+    /// until a quorum takes its entries. So only voters that have caught up count, and silent ones do not.
+    fn is_during_long_entry(&self) -> bool {
+        self.is_backlogged || self.others.iter().any(|voter| voter.health == PeerHealth::InLongEntry)
+    }
+
     /// A voter that has reported connections to a quorum of sound voters.
     pub(super) fn proven_successor(&self) -> Option<u64> {
+        let takes_entries = if self.is_during_long_entry() { Voter::has_caught_up } else { Voter::is_sound };
+        let takes_entries_itself = !self.is_stalled && !self.is_backlogged;
+
         self.longest_log(|candidate| {
             let PeerHealth::Serving { connected: Some(connected) } = &candidate.health else { return false };
-            let takes_entries = !self.is_stalled && !self.is_backlogged;
-            let own_vote = usize::from(takes_entries && connected.contains(&self.own_id));
-            own_vote + self.count(|voter| voter.is_sound() && connected.contains(&voter.id)) >= self.quorum
+            let own_vote = usize::from(takes_entries_itself && connected.contains(&self.own_id));
+            own_vote + self.count(|voter| takes_entries(voter) && connected.contains(&voter.id))
+                >= self.quorum
         })
     }
 
     /// The voter that should lead instead of this member. A failed election would also end linearizable reads, so
     /// only a blocked leader hands over without any sign of another quorum.
     pub(super) fn successor(&self) -> Option<u64> {
-        if !self.is_stalled && !self.is_blocked() {
-            return self.proven_successor().filter(|_| self.is_backlogged);
+        if !self.is_stalled && !self.is_blocked() && !self.is_backlogged {
+            return None;
         }
 
-        // This member may still renew leases. A successor could not until a quorum has applied that entry.
-        if self.others.iter().any(|voter| voter.health == PeerHealth::InLongEntry) {
-            return self.proven_successor();
+        let unreported = self.longest_log(|voter| voter.health == PeerHealth::Serving { connected: None });
+        if self.is_during_long_entry() {
+            let has_quorum = self.count(Voter::has_caught_up) >= self.quorum;
+            return self.proven_successor().or(unreported.filter(|_| has_quorum));
         }
 
         // Before the first commit of a term, no member can read, so all seem stalled. An election cannot do harm then.
@@ -121,7 +135,6 @@ impl Poll {
             return self.longest_log(|voter| voter.is_connected && !voter.is_blocked);
         }
 
-        let unreported = self.longest_log(|voter| voter.health == PeerHealth::Serving { connected: None });
         let starting = self.longest_log(|voter| voter.health == PeerHealth::Starting);
         let possible_votes = self.count(Voter::is_sound) + usize::from(!self.is_stalled);
         let unproven = if matches!(self.health(), QuorumHealth::Serving | QuorumHealth::Starting) {
@@ -206,24 +219,35 @@ mod tests {
         assert_eq!(successors(&[done(2), done(3), done(4), deleting(5)]), [None, Some(4), Some(4)]);
     }
 
+    fn successor_when_backlogged(others: &[Voter]) -> Option<u64> {
+        let voters = others.len() + 1;
+        let poll = Poll {
+            own_id: 1,
+            is_stalled: false,
+            is_stuck: false,
+            is_halted: false,
+            is_backlogged: true,
+            quorum: voters / 2 + 1,
+            others: others.to_vec(),
+        };
+        poll.successor()
+    }
+
     #[test]
     fn a_backlogged_leader_hands_over_only_to_a_quorum_that_writes_without_it() {
-        let successor = |third| {
-            let others = vec![serving(2, &[1, 2, 3]), third];
-            Poll {
-                own_id: 1,
-                is_stalled: false,
-                is_stuck: false,
-                is_halted: false,
-                is_backlogged: true,
-                quorum: 2,
-                others,
-            }
-            .successor()
-        };
-        assert_eq!(successor(serving(3, &[1, 2, 3])), Some(3));
-        assert_eq!(successor(voter(3, PeerHealth::InLongEntry)), None);
-        assert_eq!(successor(halted(3)), None);
+        let done = |id| serving(id, &[1, 2, 3, 4, 5]);
+        assert_eq!(successor_when_backlogged(&[done(2), done(3)]), Some(3));
+        assert_eq!(successor_when_backlogged(&[etcd(2), etcd(3)]), Some(3));
+        assert_eq!(successor_when_backlogged(&[done(2), etcd(3)]), Some(2));
+
+        for health in
+            [PeerHealth::InLongEntry, PeerHealth::Starting, PeerHealth::Stalled, PeerHealth::Unknown]
+        {
+            let behind = |id| voter(id, health.clone());
+            assert_eq!(successor_when_backlogged(&[done(2), behind(3)]), None);
+            assert_eq!(successor_when_backlogged(&[etcd(2), behind(3)]), None);
+            assert_eq!(successor_when_backlogged(&[done(2), done(3), behind(4), behind(5)]), None);
+        }
     }
 
     /// The successor of a leader that needs a halted voter, and has committed nothing in its term.

@@ -164,16 +164,19 @@ pub fn is_critical(pool: &Pool) -> bool {
     pool.ledger.is_critical.load(Relaxed)
 }
 
-/// Whether memory is critical, and connections hold so much of it that the server will soon close some. If leases or
-/// the store have taken it, the shortage can last, and waiting for its end would only harm clients.
-pub fn awaits_closing(pool: &Pool) -> bool {
-    let other_bytes = pool.ledger.lease_bytes.load(Relaxed) + pool.ledger.uncharged_bytes.load(Relaxed);
-    is_critical(pool) && pool.used().saturating_sub(other_bytes) > pool.limit() / 8
-}
-
 /// Sets [`is_critical`].
 pub fn set_critical(pool: &Pool, is_critical: bool) {
     pool.ledger.is_critical.store(is_critical, Relaxed);
+}
+
+/// Whether memory is critical because of connections, so that it ends once the server has closed some.
+pub fn awaits_closing(pool: &Pool) -> bool {
+    pool.ledger.awaits_closing.load(Relaxed)
+}
+
+/// Sets [`awaits_closing`].
+pub fn set_awaits_closing(pool: &Pool, awaits_closing: bool) {
+    pool.ledger.awaits_closing.store(awaits_closing, Relaxed);
 }
 
 /// Whether the process is close to its memory limit, whether or not clients are the cause.

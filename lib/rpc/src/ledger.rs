@@ -43,6 +43,8 @@ pub(crate) struct Ledger {
     pub(crate) lease_bytes: AtomicUsize,
     /// See [`crate::lasting::is_critical`].
     pub(crate) is_critical: AtomicBool,
+    /// See [`crate::lasting::awaits_closing`].
+    pub(crate) awaits_closing: AtomicBool,
     /// See [`crate::lasting::is_nearly_exhausted`].
     pub(crate) is_nearly_exhausted: AtomicBool,
     /// See [`crate::lasting::set_uncharged`].

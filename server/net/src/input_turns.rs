@@ -334,19 +334,20 @@ mod tests {
         let [mut large, mut small] = [(); 2].map(|()| InputTurns::new(&pools, Arc::default()));
         read(&mut large, 15_000).await;
 
-        lasting::set_critical(&pools.connections, true);
+        lasting::set_awaits_closing(&pools.connections, true);
         assert!(read(&mut small, 4000).now_or_never().is_some());
         assert!(read(&mut large, 100).now_or_never().is_some());
         assert!(timeout(Duration::from_secs(1), read(&mut large, 15_000)).await.is_err());
 
-        lasting::set_critical(&pools.connections, false);
+        lasting::set_awaits_closing(&pools.connections, false);
         assert!(read(&mut large, 15_000).now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn input_is_read_in_the_end_if_memory_stays_critical() {
         let (pools, _charges) = crowded_pools();
-        lasting::set_critical(&pools.connections, true);
+        lasting::set_critical(pools.budget(), true);
+        lasting::set_awaits_closing(&pools.connections, true);
         let mut turns = InputTurns::new(&pools, Arc::default());
         let began = Instant::now();
 
@@ -356,12 +357,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn input_does_not_wait_for_memory_that_closing_connections_cannot_free() {
-        let pools = Pools::new(512 << 10);
-        let mut leases = pools.connections.charge(0);
-        pools.charge_leases(&mut leases, 500);
-        let _uncharged = pools.connections.charge(128 << 10);
-        lasting::set_uncharged(&pools.connections, 128 << 10);
+        let (pools, _charges) = crowded_pools();
         lasting::set_critical(&pools.connections, true);
+        lasting::set_critical(pools.budget(), true);
 
         let mut turns = InputTurns::new(&pools, Arc::default());
         assert!(read(&mut turns, 15_000).now_or_never().is_some());

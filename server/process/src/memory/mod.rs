@@ -121,6 +121,9 @@ pub fn follow(limit: u64) {
     let connections = lasting_bytes().saturating_sub(lease_bytes);
     let charged = lasting_bytes() + POOLS.elastic_used();
     stay_alive(Measurement { limit, used, store, charged, connections, has_many_clients });
+    let awaits_closing = lasting::is_critical(&POOLS.connections)
+        && are_connections_the_cause(limit, connections, lease_bytes);
+    lasting::set_awaits_closing(&POOLS.connections, awaits_closing);
 
     // Last, because the steps above resize the correction.
     let free_bytes = refusal_line(limit, has_many_clients).saturating_sub(used);
@@ -139,6 +142,11 @@ fn stay_alive(measurement: Measurement) {
     if verdict == Verdict::RefuseAndClose {
         force_relief(measurement.limit, &POOLS.connections, &mut correction());
     }
+}
+
+/// If leases or the store have taken the memory, the shortage outlasts any closing: the clients just reconnect.
+fn are_connections_the_cause(limit: usize, connection_bytes: usize, lease_bytes: usize) -> bool {
+    connection_bytes > lease_bytes.max(limit / 4)
 }
 
 /// Overdraws the pool of connections just enough that the server closes some.
@@ -252,5 +260,12 @@ mod tests {
         let pools = Pools::new(256 << 20);
         let correction = |used: usize| correction_bytes(256 << 20, &pools, 70 << 20, used << 20) >> 20;
         assert_eq!([224, 225].map(correction), [54, 92]);
+    }
+
+    #[test]
+    fn connections_are_not_blamed_for_the_memory_of_leases_or_the_store() {
+        assert!(are_connections_the_cause(256 << 20, 170 << 20, 1 << 20));
+        assert!(!are_connections_the_cause(64 << 20, 8 << 20, 0));
+        assert!(!are_connections_the_cause(64 << 20, 18 << 20, 24 << 20));
     }
 }

@@ -28,8 +28,7 @@ pub(crate) enum PeerHealth {
         /// etcd and older releases do not report them.
         connected: Option<Vec<u64>>,
     },
-    /// It takes clients, but is inside a long entry, and no further than the asking member. As the leader, it
-    /// could neither write nor renew a lease before that entry ends.
+    /// It takes clients. As the leader, it could neither write nor renew a lease until its long entry has ended.
     InLongEntry,
     /// It can vote and lead, but takes no clients yet. Under a stalled leader, it never will.
     Starting,
@@ -38,22 +37,18 @@ pub(crate) enum PeerHealth {
     Unknown,
 }
 
-/// Responds with 200 after a linearizable read, with 423 for [`PeerHealth::InLongEntry`], or with 425 while this
-/// member starts. 503 says that it is stalled itself.
+/// Responds with 200 after a linearizable read, with 425 while this member starts, or with 423 while it applies a long
+/// entry. 503 says that it is stalled itself.
 pub(super) async fn respond(
     registry: &Registry,
     handle: &Handle,
-    query: Option<&str>,
 ) -> Result<Response<ResponseBody>, ErrorResponse> {
     if registry.is_stalled.load(Ordering::Relaxed) || handle.is_disk_full() {
         return Err(ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "this member cannot make progress"));
     }
-
-    // A member that has passed the asker is the better leader, even in a series of long entries.
-    let applied_by_asker = query.and_then(|query| query.strip_prefix("applied=")?.parse::<u64>().ok());
-    let is_not_ahead = || applied_by_asker.is_some_and(|applied| handle.status().applied <= applied);
     match handle.read_point_of_core().await {
-        Ok(()) if handle.is_in_long_entry() && is_not_ahead() => {
+        // This comes first, because the asker takes a member that is starting to have caught up.
+        Ok(()) if handle.is_in_long_entry() => {
             Err(ErrorResponse::new(StatusCode::LOCKED, "this member is applying a long entry"))
         }
         Ok(()) if !handle.is_ready() => {
@@ -74,11 +69,10 @@ fn connected_members(registry: &Registry, handle: &Handle) -> Option<Vec<u64>> {
 }
 
 /// Asks a peer over new connections, because the thread that drives the pooled ones may be blocked.
-pub(super) async fn fetch(link: &Link, urls: &[String], own_applied: u64) -> PeerHealth {
-    let path = format!("{PATH}?applied={own_applied}");
+pub(super) async fn fetch(link: &Link, urls: &[String]) -> PeerHealth {
     for url in urls {
         let ask = |method, path| link.ask(url, method, path, RESPONSE_TIMEOUT);
-        let response = match ask(Method::POST, &path).await {
+        let response = match ask(Method::POST, PATH).await {
             Err(PeerError::Refused { code: 404, .. }) => ask(Method::GET, FALLBACK_PATH).await,
             response => response,
         };

@@ -328,7 +328,7 @@ async fn key_digest(registry: &Registry, request: Request<Incoming>) -> Outcome 
 /// Answers a stalled member. A Trilith extension.
 async fn own_progress(registry: &Registry, request: &Request<Incoming>) -> Outcome {
     let (handle, _) = check_member(registry, request)?;
-    progress::respond(registry, handle, request.uri().query()).await
+    progress::respond(registry, handle).await
 }
 
 /// Answers a member that diagnoses the cluster. A Trilith extension.

@@ -305,8 +305,8 @@ impl Transport {
     }
 
     /// Asks whether a peer can serve clients. Does not need the transport's thread.
-    pub(crate) async fn health_of(&self, peer: &Member, own_applied: u64) -> PeerHealth {
-        progress::fetch(&self.0.link, &peer.peer_urls, own_applied).await
+    pub(crate) async fn health_of(&self, peer: &Member) -> PeerHealth {
+        progress::fetch(&self.0.link, &peer.peer_urls).await
     }
 
     /// Lets peers fetch this member's report. Only the first call has an effect.

@@ -188,7 +188,7 @@ impl Monitor {
                 standstills.each_ref().map(|standstill| standstill.ticks >= STALL_TICKS);
             self.is_stuck.set(applies_nothing);
 
-            // That is no stall: on healthy disks, the other members are inside the same entry.
+            // A backlog is no stall: on healthy disks, the other members are inside the same entry.
             let is_in_long_entry = self.core.is_in_long_entry();
             let has_backlog = is_in_long_entry && self.core.is_at_entry_bound();
             self.is_backlogged.set(backlog.tick(has_backlog.then_some(status.applied)) >= STALL_TICKS);
@@ -277,11 +277,10 @@ impl Monitor {
 
     /// Asks the other voters, until it is clear whether they form a quorum that serves, and which of them can lead.
     async fn poll_peers(&self) -> Poll {
-        let applied = self.core.status().applied;
         let mut requests = JoinSet::new();
         for peer in self.voters.borrow().others.iter().cloned() {
             let peers = self.peers.clone();
-            requests.spawn_local(async move { (peer.id, peers.health_of(&peer, applied).await) });
+            requests.spawn_local(async move { (peer.id, peers.health_of(&peer).await) });
         }
 
         let mut responses = BTreeMap::new();

@@ -37,9 +37,10 @@ impl Voter {
         !self.is_halted && self.health != PeerHealth::Stalled
     }
 
-    /// Whether it has shown that no long entry holds it up. etcd shows that by its linearizable read.
+    /// Whether it has shown that no long entry holds it up. etcd shows that by its linearizable read. A voter that
+    /// is starting must count: it cannot finish its start while this leader takes no entries.
     fn has_caught_up(&self) -> bool {
-        !self.is_halted && matches!(self.health, PeerHealth::Serving { .. })
+        !self.is_halted && matches!(self.health, PeerHealth::Serving { .. } | PeerHealth::Starting)
     }
 }
 
@@ -125,9 +126,10 @@ impl Poll {
         }
 
         let unreported = self.longest_log(|voter| voter.health == PeerHealth::Serving { connected: None });
+        let starting = self.longest_log(|voter| voter.health == PeerHealth::Starting);
         if self.is_during_long_entry() {
             let has_quorum = self.count(Voter::has_caught_up) >= self.quorum;
-            return self.proven_successor().or(unreported.filter(|_| has_quorum));
+            return self.proven_successor().or(unreported.or(starting).filter(|_| has_quorum));
         }
 
         // Before the first commit of a term, no member can read, so all seem stalled. An election cannot do harm then.
@@ -135,7 +137,6 @@ impl Poll {
             return self.longest_log(|voter| voter.is_connected && !voter.is_blocked);
         }
 
-        let starting = self.longest_log(|voter| voter.health == PeerHealth::Starting);
         let possible_votes = self.count(Voter::is_sound) + usize::from(!self.is_stalled);
         let unproven = if matches!(self.health(), QuorumHealth::Serving | QuorumHealth::Starting) {
             unreported.or(self.longest_log(Voter::serves)).or(starting)
@@ -240,9 +241,11 @@ mod tests {
         assert_eq!(successor_when_backlogged(&[etcd(2), etcd(3)]), Some(3));
         assert_eq!(successor_when_backlogged(&[done(2), etcd(3)]), Some(2));
 
-        for health in
-            [PeerHealth::InLongEntry, PeerHealth::Starting, PeerHealth::Stalled, PeerHealth::Unknown]
-        {
+        let starting = |id| voter(id, PeerHealth::Starting);
+        assert_eq!(successor_when_backlogged(&[done(2), starting(3)]), Some(2));
+        assert_eq!(successor_when_backlogged(&[starting(2), starting(3)]), Some(3));
+
+        for health in [PeerHealth::InLongEntry, PeerHealth::Stalled, PeerHealth::Unknown] {
             let behind = |id| voter(id, health.clone());
             assert_eq!(successor_when_backlogged(&[done(2), behind(3)]), None);
             assert_eq!(successor_when_backlogged(&[etcd(2), behind(3)]), None);

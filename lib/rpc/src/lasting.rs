@@ -169,7 +169,7 @@ pub fn set_critical(pool: &Pool, is_critical: bool) {
     pool.ledger.is_critical.store(is_critical, Relaxed);
 }
 
-/// Whether memory is critical because of connections, so that it ends once the server has closed some.
+/// Whether memory is critical because of connections. Closing some helps, unless their clients reconnect at once.
 pub fn awaits_closing(pool: &Pool) -> bool {
     pool.ledger.awaits_closing.load(Relaxed)
 }

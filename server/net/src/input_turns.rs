@@ -81,8 +81,9 @@ struct Turn {
     start: Option<oneshot::Receiver<()>>,
     /// Whether the connection has sent output since then, and had no call left.
     is_answered: bool,
-    /// The current pause for critical memory, and their number since it was last not critical.
+    /// The timer of the current pause for memory.
     pause: Option<Pin<Box<Sleep>>>,
+    /// The number of pauses in a row.
     pauses: u32,
     /// Waits for the turn and holds it. It is a task, so that a connection which stops reading blocks no other.
     _holding: JoinSet<()>,

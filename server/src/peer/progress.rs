@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 use serde_json::json;
 use trilith_member::core::Handle;
@@ -16,8 +17,11 @@ use super::response::{ErrorResponse, with_type};
 use super::stream::ResponseBody;
 
 pub(super) const PATH: &str = "/raft/progress";
-/// etcd and older builds lack that path, but they respond here only after a linearizable read.
+/// etcd and older builds lack that path, but they respond here only after a linearizable read. That read also waits
+/// for a long entry.
 const FALLBACK_PATH: &str = "/downgrade/enabled";
+/// The body of release 0.2.0, which responds with 200 during a long entry too.
+const OLDER_BODY: &str = "true";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a peer can serve clients.
@@ -71,21 +75,72 @@ fn connected_members(registry: &Registry, handle: &Handle) -> Option<Vec<u64>> {
 /// Asks a peer over new connections, because the thread that drives the pooled ones may be blocked.
 pub(super) async fn fetch(link: &Link, urls: &[String]) -> PeerHealth {
     for url in urls {
-        let ask = |method, path| link.ask(url, method, path, RESPONSE_TIMEOUT);
-        let response = match ask(Method::POST, PATH).await {
-            Err(PeerError::Refused { code: 404, .. }) => ask(Method::GET, FALLBACK_PATH).await,
-            response => response,
-        };
-
-        match response {
-            Ok(body) => return PeerHealth::Serving { connected: serde_json::from_slice(&body).ok() },
-            // etcd 3.4 may have neither path. It would have exited if its disk were full.
-            Err(PeerError::Refused { code: 404, .. }) => return PeerHealth::Serving { connected: None },
-            Err(PeerError::Refused { code: 423, .. }) => return PeerHealth::InLongEntry,
-            Err(PeerError::Refused { code: 425, .. }) => return PeerHealth::Starting,
-            Err(PeerError::Refused { code: 503, .. }) => return PeerHealth::Stalled,
+        match health_by(|method, path| link.ask(url, method, path, RESPONSE_TIMEOUT)).await {
+            Ok(health) => return health,
             Err(error) => log::debug!(error:%; "a peer has not confirmed that it makes progress"),
         }
     }
     PeerHealth::Unknown
+}
+
+/// Finds out a peer's health with the requests that its release understands.
+async fn health_by<F>(ask: impl Fn(Method, &'static str) -> F) -> Result<PeerHealth, PeerError>
+where
+    F: Future<Output = Result<Bytes, PeerError>>,
+{
+    let response = match ask(Method::POST, PATH).await {
+        Err(PeerError::Refused { code: 404, .. }) => ask(Method::GET, FALLBACK_PATH).await,
+        Ok(body) if body == OLDER_BODY => match ask(Method::GET, FALLBACK_PATH).await {
+            Err(PeerError::Timeout { .. }) => return Ok(PeerHealth::InLongEntry),
+            _ => Ok(body),
+        },
+        response => response,
+    };
+
+    match response {
+        Ok(body) => Ok(PeerHealth::Serving { connected: serde_json::from_slice(&body).ok() }),
+        // etcd 3.4 may have neither path. It would have exited if its disk were full.
+        Err(PeerError::Refused { code: 404, .. }) => Ok(PeerHealth::Serving { connected: None }),
+        Err(PeerError::Refused { code: 423, .. }) => Ok(PeerHealth::InLongEntry),
+        Err(PeerError::Refused { code: 425, .. }) => Ok(PeerHealth::Starting),
+        Err(PeerError::Refused { code: 503, .. }) => Ok(PeerHealth::Stalled),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The status and the body of a response. None is a timeout.
+    type Reaction = Option<(u16, &'static str)>;
+
+    async fn health(to_path: Reaction, to_fallback: Reaction) -> Option<PeerHealth> {
+        let ask = |_, path| async move {
+            match if path == PATH { to_path } else { to_fallback } {
+                Some((200, body)) => Ok(Bytes::from(body)),
+                Some((code, text)) => Err(PeerError::Refused { url: String::new(), code, text: text.into() }),
+                None => Err(PeerError::Timeout { url: String::new() }),
+            }
+        };
+        health_by(ask).await.ok()
+    }
+
+    #[tokio::test]
+    async fn a_peer_of_any_release_serves_only_after_its_long_entry() {
+        let unreported = Some(PeerHealth::Serving { connected: None });
+        let read = Some((200, "false"));
+
+        let current = Some((200, "[1,2]"));
+        assert_eq!(health(current, None).await, Some(PeerHealth::Serving { connected: Some(vec![1, 2]) }));
+        assert_eq!(health(Some((423, "")), None).await, Some(PeerHealth::InLongEntry));
+
+        let older = Some((200, "true"));
+        assert_eq!(health(older, read).await, unreported);
+        assert_eq!(health(older, None).await, Some(PeerHealth::InLongEntry));
+
+        let etcd = Some((404, ""));
+        assert_eq!(health(etcd, read).await, unreported);
+        assert_eq!(health(etcd, None).await, None);
+    }
 }

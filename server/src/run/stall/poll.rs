@@ -101,8 +101,11 @@ impl Poll {
 
     /// Whether a long entry is being applied. This member may then still renew leases, while a successor could not
     /// until a quorum takes its entries. So only voters that have caught up count, and silent ones do not.
+    ///
+    /// Every such wait must end. A stalled or halted member may never finish its own entry, so only a peer's counts.
     fn is_during_long_entry(&self) -> bool {
-        self.is_backlogged || self.others.iter().any(|voter| voter.health == PeerHealth::InLongEntry)
+        let will_finish_own_entry = self.is_backlogged && !self.is_stalled && !self.is_halted;
+        will_finish_own_entry || self.others.iter().any(|voter| voter.health == PeerHealth::InLongEntry)
     }
 
     /// A voter that has reported connections to a quorum of sound voters.
@@ -250,6 +253,35 @@ mod tests {
             assert_eq!(successor_when_backlogged(&[done(2), behind(3)]), None);
             assert_eq!(successor_when_backlogged(&[etcd(2), behind(3)]), None);
             assert_eq!(successor_when_backlogged(&[done(2), done(3), behind(4), behind(5)]), None);
+        }
+    }
+
+    #[test]
+    fn a_backlog_never_keeps_a_stalled_leader_in_office() {
+        let healths = [
+            PeerHealth::Serving { connected: Some(vec![1, 2, 3]) },
+            PeerHealth::Serving { connected: None },
+            PeerHealth::InLongEntry,
+            PeerHealth::Starting,
+            PeerHealth::Stalled,
+            PeerHealth::Unknown,
+        ];
+        for second in &healths {
+            for third in &healths {
+                for is_halted in [false, true] {
+                    let poll = Poll {
+                        own_id: 1,
+                        is_stalled: true,
+                        is_stuck: false,
+                        is_halted,
+                        is_backlogged: false,
+                        quorum: 2,
+                        others: vec![voter(2, second.clone()), voter(3, third.clone())],
+                    };
+                    let backlogged = Poll { is_backlogged: true, ..poll.clone() };
+                    assert_eq!(backlogged.successor(), poll.successor(), "{poll:?}");
+                }
+            }
         }
     }
 

@@ -2,8 +2,15 @@
 //! `TRILITH_SIM_SEEDS` sets the number of seeds, and `TRILITH_SEED` the first.
 #![allow(clippy::unwrap_used)]
 
+use std::ops::Range;
+use std::sync::Mutex;
+use std::{iter, thread};
+
 use trilith_sim::{Case, Report, script, try_run};
 use trilith_testkit::{length, seed};
+
+/// A campaign that has missed a rare state continues with this many seeds at a time.
+const BATCH_SEEDS: usize = 8;
 
 fn case(seed: u64, members: u64, seconds: u64) -> Case {
     Case { seed, members, seconds, steps: None }
@@ -15,6 +22,18 @@ fn run_or_panic(case: &Case) -> Report {
     })
 }
 
+/// Runs the seeds on all cores. The reports are in no particular order.
+fn run_in_parallel(seeds: Range<u64>, run: impl Fn(u64) -> Report + Sync) -> Vec<Report> {
+    let seeds = Mutex::new(seeds);
+    let next_seed = || seeds.lock().unwrap().next();
+    let work = || iter::from_fn(next_seed).map(&run).collect::<Vec<_>>();
+    let cores = thread::available_parallelism().unwrap().get();
+    thread::scope(|scope| {
+        let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect()
+    })
+}
+
 /// I8: all members apply every entry with the same result.
 #[test]
 fn invariants_hold_under_random_faults() {
@@ -22,7 +41,7 @@ fn invariants_hold_under_random_faults() {
     let seeds =
         std::env::var("TRILITH_SIM_SEEDS").map_or(length(1, 3), |count| count.parse::<u64>().unwrap());
     let run = |seed: u64| run_or_panic(&case(seed, if seed.is_multiple_of(3) { 5 } else { 3 }, 40));
-    let mut reports: Vec<Report> = (first..first + seeds).map(run).collect();
+    let mut reports = run_in_parallel(first..first + seeds, run);
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
     println!("{} s simulated", sum(|r| r.simulated_time.as_secs()));
     // These numbers show that the runs exercise what they should. A few runs need not show all of it.
@@ -44,11 +63,11 @@ fn invariants_hold_under_random_faults() {
 
     // The rarest state occurs in about one of twenty runs, so the campaign may have to continue.
     let is_missed = |reports: &[Report]| rare_states(reports).iter().any(|(_, count)| *count <= 2);
-    for seed in first + seeds..first + 10 * seeds {
+    for batch in (first + seeds..first + 10 * seeds).step_by(BATCH_SEEDS) {
         if !is_missed(&reports) {
             break;
         }
-        reports.push(run(seed));
+        reports.extend(run_in_parallel(batch..batch + BATCH_SEEDS as u64, run));
     }
     println!("{} runs: {:#?}", reports.len(), rare_states(&reports));
     assert!(!is_missed(&reports), "a rare state occurred at most twice in {} runs", reports.len());

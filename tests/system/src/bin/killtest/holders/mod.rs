@@ -54,6 +54,9 @@ pub(crate) struct Args {
     /// Time limit for each group of clients, in seconds. It keeps what it has by then.
     #[arg(long, default_value_t = 60)]
     group_seconds: u64,
+    /// Skips most of the fixed rounds, which take 20 minutes on a debug build.
+    #[arg(long, conflicts_with = "round")]
+    short: bool,
     /// Runs only the round with this number, as when it has failed.
     #[arg(long)]
     round: Option<usize>,
@@ -102,6 +105,49 @@ enum Load {
     CrowdedPuts,
 }
 
+const FIXED_LOADS: [Load; 40] = [
+    Load::GatewayLeak,
+    Load::ProxyLeak,
+    Load::StalledSnapshots,
+    Load::FanOut,
+    Load::ObserverLeak,
+    Load::ProxyFanOut,
+    Load::ProxyObservers,
+    Load::ProxyResumption,
+    Load::ProxyGets,
+    Load::ProxyTokens,
+    Load::ProxyPause,
+    Load::GatewayFanOut,
+    Load::Burst { uses_tls: false },
+    Load::Burst { uses_tls: true },
+    Load::MultiplexedLeak,
+    Load::MultiplexedBurst,
+    Load::ProxyJsonGets,
+    Load::MultiplexedUnread,
+    Load::V2Waiters,
+    Load::LeaseKeys,
+    Load::MultiplexedWatchers,
+    Load::ProxyReplacements,
+    Load::OldRoots,
+    Load::QueuedReads,
+    Load::OperatorCalls,
+    Load::UnreadMetrics,
+    Load::LockWaits,
+    Load::QueuedLogins,
+    Load::ImplicitLeases,
+    Load::RefusedStreams,
+    Load::MultiplexedRenewals,
+    Load::MultiplexedCalls,
+    Load::GatewayCampaigns,
+    Load::TxnBurst,
+    Load::LargeReads,
+    Load::UnreadValues,
+    Load::UnreadSwaps,
+    Load::Hashes,
+    Load::CrowdedGets,
+    Load::CrowdedPuts,
+];
+
 impl Load {
     fn draw(round: usize, rng: &mut Rng) -> Load {
         let mut groups = vec![Group::draw(Kind::ALL[round % Kind::ALL.len()], rng)];
@@ -109,6 +155,21 @@ impl Load {
             groups.push(Group::draw(rng.pick(&Kind::ALL), rng));
         }
         Load::Groups(groups)
+    }
+
+    /// A short run keeps one fixed round each for the gateway, the proxy, JSON over HTTP/2, the v2 API, pinned roots
+    /// and a crowd.
+    fn is_in_short_run(&self) -> bool {
+        matches!(
+            self,
+            Load::Groups(_)
+                | Load::GatewayLeak
+                | Load::ProxyObservers
+                | Load::MultiplexedLeak
+                | Load::V2Waiters
+                | Load::OldRoots
+                | Load::CrowdedGets
+        )
     }
 
     /// A small member would refuse some loads before they could fill the proxy. Leases fill a large one slowly, and
@@ -228,55 +289,16 @@ impl Load {
 pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<()> {
     let mut rng = Rng::new(seed);
     let mut loads: Vec<_> = (0..args.members).map(|round| Load::draw(round, &mut rng)).collect();
-    loads.extend([
-        Load::GatewayLeak,
-        Load::ProxyLeak,
-        Load::StalledSnapshots,
-        Load::FanOut,
-        Load::ObserverLeak,
-        Load::ProxyFanOut,
-        Load::ProxyObservers,
-        Load::ProxyResumption,
-        Load::ProxyGets,
-        Load::ProxyTokens,
-        Load::ProxyPause,
-        Load::GatewayFanOut,
-        Load::Burst { uses_tls: false },
-        Load::Burst { uses_tls: true },
-        Load::MultiplexedLeak,
-        Load::MultiplexedBurst,
-        Load::ProxyJsonGets,
-        Load::MultiplexedUnread,
-        Load::V2Waiters,
-        Load::LeaseKeys,
-        Load::MultiplexedWatchers,
-        Load::ProxyReplacements,
-        Load::OldRoots,
-        Load::QueuedReads,
-        Load::OperatorCalls,
-        Load::UnreadMetrics,
-        Load::LockWaits,
-        Load::QueuedLogins,
-        Load::ImplicitLeases,
-        Load::RefusedStreams,
-        Load::MultiplexedRenewals,
-        Load::MultiplexedCalls,
-        Load::GatewayCampaigns,
-        Load::TxnBurst,
-        Load::LargeReads,
-        Load::UnreadValues,
-        Load::UnreadSwaps,
-        Load::Hashes,
-        Load::CrowdedGets,
-        Load::CrowdedPuts,
-    ]);
+    loads.extend(FIXED_LOADS);
 
+    let mut rounds = 0;
     let mut failures = 0;
     for (round, load) in loads.iter().enumerate() {
         let io_threads = rng.pick(&[1, 4]);
-        if args.round.is_some_and(|only| only != round) {
+        if args.round.is_some_and(|only| only != round) || (args.short && !load.is_in_short_run()) {
             continue;
         }
+        rounds += 1;
         println!("  round {round}, with {io_threads} I/O threads:");
 
         let dir = cleared_path(dir, &format!("round-{round}"))?;
@@ -297,7 +319,6 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         }
     }
 
-    let rounds = args.round.map_or(loads.len(), |only| usize::from(only < loads.len()));
     if failures > 0 {
         return Err(format!("{failures} of {rounds} rounds failed").into());
     }

@@ -42,6 +42,14 @@ impl Voter {
     fn has_caught_up(&self) -> bool {
         !self.is_halted && matches!(self.health, PeerHealth::Serving { .. } | PeerHealth::Starting)
     }
+
+    /// False only if it has reported its connections, and that member is not among them.
+    fn may_reach(&self, id: u64) -> bool {
+        match &self.health {
+            PeerHealth::Serving { connected: Some(connected) } => connected.contains(&id),
+            _ => true,
+        }
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -128,11 +136,8 @@ impl Poll {
             return None;
         }
 
-        let unreported = self.longest_log(|voter| voter.health == PeerHealth::Serving { connected: None });
-        let starting = self.longest_log(|voter| voter.health == PeerHealth::Starting);
         if self.is_during_long_entry() {
-            let has_quorum = self.count(Voter::has_caught_up) >= self.quorum;
-            return self.proven_successor().or(unreported.or(starting).filter(|_| has_quorum));
+            return self.proven_successor().or(self.unproven_successor_during_long_entry());
         }
 
         // Before the first commit of a term, no member can read, so all seem stalled. An election cannot do harm then.
@@ -140,6 +145,8 @@ impl Poll {
             return self.longest_log(|voter| voter.is_connected && !voter.is_blocked);
         }
 
+        let unreported = self.longest_log(|voter| voter.health == PeerHealth::Serving { connected: None });
+        let starting = self.longest_log(|voter| voter.health == PeerHealth::Starting);
         let possible_votes = self.count(Voter::is_sound) + usize::from(!self.is_stalled);
         let unproven = if matches!(self.health(), QuorumHealth::Serving | QuorumHealth::Starting) {
             unreported.or(self.longest_log(Voter::serves)).or(starting)
@@ -150,6 +157,15 @@ impl Poll {
             None
         };
         self.proven_successor().or(unproven)
+    }
+
+    /// A voter that cannot report its connections, unless the reports of the others leave it no quorum.
+    fn unproven_successor_during_long_entry(&self) -> Option<u64> {
+        let may_have_quorum = |candidate: &Voter| {
+            self.count(|voter| voter.has_caught_up() && voter.may_reach(candidate.id)) >= self.quorum
+        };
+        let best_with = |health| self.longest_log(|voter| voter.health == health && may_have_quorum(voter));
+        best_with(PeerHealth::Serving { connected: None }).or(best_with(PeerHealth::Starting))
     }
 
     /// Raft's streams can outlast the ability to open a connection, for example when a certificate expires.
@@ -254,6 +270,13 @@ mod tests {
             assert_eq!(successor_when_backlogged(&[etcd(2), behind(3)]), None);
             assert_eq!(successor_when_backlogged(&[done(2), done(3), behind(4), behind(5)]), None);
         }
+    }
+
+    #[test]
+    fn a_backlogged_leader_stays_if_a_voter_reports_that_it_lacks_the_other() {
+        let partly_cut_off = || serving(2, &[1, 2]);
+        assert_eq!(successor_when_backlogged(&[partly_cut_off(), etcd(3)]), None);
+        assert_eq!(successor_when_backlogged(&[partly_cut_off(), voter(3, PeerHealth::Starting)]), None);
     }
 
     #[test]

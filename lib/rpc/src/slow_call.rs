@@ -13,6 +13,9 @@ use trilith_telemetry::log_value;
 use crate::response::{Body, RangeSize};
 use crate::text_format;
 
+/// This call waits for silent peers by design, and the console repeats it every few seconds.
+const DIAGNOSE: &str = "/trilithpb.Inspect/Diagnose";
+
 /// A finished unary call.
 #[derive(Debug)]
 pub struct Call {
@@ -33,7 +36,7 @@ impl Call {
     pub fn log(self, body: Option<&Body>) {
         let level = match log::max_level() >= Level::Debug {
             true => Level::Debug,
-            false if self.took > self.expected => Level::Warn,
+            false if self.took > self.expected && self.method != DIAGNOSE => Level::Warn,
             false => return,
         };
 

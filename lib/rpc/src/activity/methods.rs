@@ -38,7 +38,7 @@ impl Class {
 pub(super) enum Length {
     /// The call should end soon, so it can be slow.
     Short,
-    /// The call has one request, and then waits for other clients or for its own.
+    /// The call has one request, and then waits for peers, for other clients or for its own.
     Lasting,
     /// The call is a stream of requests.
     Stream,
@@ -185,7 +185,8 @@ static METHODS: &[Method] = &[
     method("/trilithpb.Inspect/SlowRequests", Read, &[]),
     method("/trilithpb.Inspect/Watchers", Read, &[]),
     method("/trilithpb.Inspect/Overview", Read, &[]),
-    method("/trilithpb.Inspect/Diagnose", Read, &[]),
+    // It waits for silent peers by design. The console repeats it, which would push the real slow requests out.
+    method("/trilithpb.Inspect/Diagnose", Read, &[]).lasting(),
     method("/trilithpb.Inspect/ListFaults", Read, &[]),
 ];
 

@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 pub mod ids;
+mod report;
 pub mod status;
 
 /// Generated code. The comments in the .proto files document it.

@@ -3,6 +3,7 @@
 import threading
 from collections import Counter
 
+import diagnosis
 from actions import Operator
 from cluster import Cluster
 from control import EtcdCluster, EtcdOperator, Outcome
@@ -29,6 +30,7 @@ def run(cluster: Cluster, control: EtcdCluster, steps: list[Step]) -> Counter[st
             cluster.watch(1 + 5 * step.delay)
             verdicts.append({host.number: compare(cluster, host, outcome) for host in cluster.hosts})
             cluster.check_refusals()
+            diagnosis.check(cluster, number)
             operator.check_backup_warning()
         operator.finish()
     except Violation:

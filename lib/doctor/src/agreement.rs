@@ -1,55 +1,37 @@
 //! Checks that the members agree on their cluster, its member list, their release and their settings.
 
 use trilith_proto::etcdserverpb as pb;
-use trilith_proto::trilithpb::Finding;
 
 use crate::cluster::{Cluster, Member};
-use crate::finding::{CRITICAL, WARNING, finding, shell_word};
-use crate::settings::{BACKUP_URL, SHARED};
+use crate::finding::{CRITICAL, Problem, WARNING, problem};
+use crate::keys;
+use crate::settings::{BACKUP_URL, CLIENT_CERT_AUTH, MAX_REQUEST_BYTES, MAX_TXN_OPS, QUOTA, SHARED};
+use crate::text::shell_word;
 
-pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
-    let quota = |member: &Member<'_>| {
-        Some(member.status.db_size_quota).filter(|bytes| *bytes != 0).map(|bytes| bytes.to_string())
-    };
-    let mut findings = vec![
-        cluster_ids(cluster).or_else(|| member_lists(cluster)),
-        releases(cluster),
-        setting(cluster, "quota-backend-bytes", quota),
-        setting(cluster, BACKUP_URL, |member| member.setting(BACKUP_URL).map(str::to_owned)),
-    ];
-    findings.extend(
-        SHARED.map(|(flag, _)| setting(cluster, flag, |member| member.setting(flag).map(str::to_owned))),
-    );
-    findings.into_iter().flatten().collect()
+pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Problem> {
+    let mut problems =
+        vec![cluster_ids(cluster).or_else(|| member_lists(cluster)), keys::check(cluster), releases(cluster)];
+
+    let flags = [QUOTA, BACKUP_URL].into_iter().chain(SHARED.map(|(flag, _)| flag));
+    problems.extend(flags.map(|flag| setting(cluster, flag)));
+    problems.into_iter().flatten().collect()
 }
 
-/// The most common value, and each member's. None if all known values are equal.
-fn difference(
-    cluster: &Cluster<'_>,
-    value: impl Fn(&Member<'_>) -> Option<String>,
-) -> Option<(String, Vec<String>)> {
+/// A line with each member's value. Empty if all known values are equal.
+fn difference(cluster: &Cluster<'_>, value: impl Fn(&Member<'_>) -> Option<String>) -> Vec<String> {
     let values: Vec<_> = cluster.members.iter().filter_map(&value).collect();
-    // An empty value is never the advice: it would turn the backup off.
-    let votes = |one: &&String| (!one.is_empty(), values.iter().filter(|other| other == one).count());
-    let common = values.iter().max_by_key(votes)?;
-    values.iter().any(|other| other != common).then(|| (common.clone(), cluster.evidence(value)))
+    if values.iter().all(|other| *other == values[0]) { Vec::new() } else { cluster.evidence(value) }
 }
 
-fn cluster_ids(cluster: &Cluster<'_>) -> Option<Finding> {
-    let (_, evidence) = difference(cluster, |member| {
-        let id = member.status.header?.cluster_id;
-        (id != 0).then(|| format!("cluster {id:x}"))
-    })?;
-    let fix = [
-        "# give clients the endpoints of one cluster only; this shows whose each is:",
-        "etcdctl endpoint status",
-    ];
-    finding(CRITICAL, "cluster-id", "The endpoints belong to different clusters", evidence, &fix)
+fn cluster_ids(cluster: &Cluster<'_>) -> Option<Problem> {
+    let evidence = difference(cluster, |member| Some(format!("cluster {:x}", member.cluster_id()?)));
+    let advice = ["Give clients the endpoints of one cluster only."];
+    problem(CRITICAL, "cluster-id", "The endpoints belong to different clusters", evidence, &advice)
 }
 
 /// Names and client URLs are left out: a member publishes them again at each start.
-fn member_lists(cluster: &Cluster<'_>) -> Option<Finding> {
-    let (_, evidence) = difference(cluster, |member| {
+fn member_lists(cluster: &Cluster<'_>) -> Option<Problem> {
+    let evidence = difference(cluster, |member| {
         let entry = |listed: &pb::Member| {
             let role = if listed.is_learner { " (learner)" } else { "" };
             format!("{:x} at {}{role}", listed.id, listed.peer_ur_ls.join(","))
@@ -57,35 +39,68 @@ fn member_lists(cluster: &Cluster<'_>) -> Option<Finding> {
         let mut entries: Vec<_> = member.report.members.iter().map(entry).collect();
         entries.sort();
         (!entries.is_empty()).then(|| entries.join("; "))
-    })?;
-    let fix = [
-        "# change no members meanwhile; if the odd one does not catch up, stop and replace it:",
-        "etcdctl member replace NAME --peer-urls=URL",
+    });
+    let advice = [
+        "A member that is catching up has an earlier list. Change no members until the lists agree.",
+        "If they never do, see docs/migration.md, \"If a member list is wrong\".",
     ];
-    finding(CRITICAL, "member-list", "The member lists disagree", evidence, &fix)
+    problem(CRITICAL, "member-list", "The member lists disagree", evidence, &advice)
 }
 
-fn releases(cluster: &Cluster<'_>) -> Option<Finding> {
+fn releases(cluster: &Cluster<'_>) -> Option<Problem> {
     let is_known = |member: &Member<'_>| !member.is_trilith() || !member.metrics.0.is_empty();
-    let (_, evidence) = difference(cluster, |member| is_known(member).then(|| member.release()))?;
-    let fix = [
-        "# finish the upgrade or migration one member at a time, and after each wait for:",
-        "etcdctl endpoint health --cluster",
-    ];
-    finding(WARNING, "versions", "The members run different versions", evidence, &fix)
+    let evidence = difference(cluster, |member| is_known(member).then(|| member.release()));
+    let advice =
+        ["Finish the upgrade or migration one member at a time. After each, wait until all are healthy."];
+    problem(WARNING, "versions", "The members run different versions", evidence, &advice)
 }
 
-fn setting(
-    cluster: &Cluster<'_>,
-    flag: &str,
-    value: impl Fn(&Member<'_>) -> Option<String>,
-) -> Option<Finding> {
-    let (common, evidence) = difference(cluster, value)?;
-    let fix =
-        format!("# restart the odd members, one at a time, with --{flag}={}", shell_word(common.as_bytes()));
-    let caveat = assumed_default(cluster, flag);
-    let fix = Vec::from_iter(caveat.as_deref().into_iter().chain([&*fix]));
-    finding(WARNING, "settings", &format!("The members differ in --{flag}"), evidence, &fix)
+fn setting(cluster: &Cluster<'_>, flag: &str) -> Option<Problem> {
+    let evidence = difference(cluster, |member| match value_of(member, flag)? {
+        value if value.is_empty() => Some("not set".to_owned()),
+        value => Some(value),
+    });
+
+    let values: Vec<String> = cluster.members.iter().filter_map(|member| value_of(member, flag)).collect();
+    let mut advice = Vec::from_iter(assumed_default(cluster, flag));
+    match safe_value(flag, &values) {
+        Some(value) => {
+            let argument = shell_word(&format!("--{flag}={value}"));
+            advice.push(format!("Restart the other members, one at a time, with {argument}."));
+        }
+        None if flag == CLIENT_CERT_AUTH => advice.push(
+            "Members without it take clients that have no certificate. Once all clients have one, turn it on there."
+                .to_owned(),
+        ),
+        None => advice.push("Choose one value, and restart the other members with it, one at a time.".to_owned()),
+    }
+    problem(WARNING, "settings", &format!("The members differ in --{flag}"), evidence, &advice)
+}
+
+fn value_of(member: &Member<'_>, flag: &str) -> Option<String> {
+    match (flag, member.status.db_size_quota) {
+        (QUOTA, 0) => None,
+        (QUOTA, bytes) => Some(bytes.to_string()),
+        _ => member.setting(flag).map(str::to_owned),
+    }
+}
+
+/// The value that takes nothing away from any member, if there is one. The most common value proves nothing, since a
+/// rollout may have reached any number of members.
+fn safe_value<'a>(flag: &str, values: &'a [String]) -> Option<&'a String> {
+    match flag {
+        // A negative quota is no limit.
+        QUOTA | MAX_REQUEST_BYTES | MAX_TXN_OPS => values.iter().max_by_key(|value| {
+            let number: i128 = value.parse().unwrap_or(0);
+            (number < 0, number)
+        }),
+        BACKUP_URL => {
+            let mut urls = values.iter().filter(|url| !url.is_empty());
+            let first = urls.next()?;
+            urls.all(|url| url == first).then_some(first)
+        }
+        _ => None,
+    }
 }
 
 /// Warns that an etcd member may only seem to have a flag's default.
@@ -94,8 +109,6 @@ fn assumed_default(cluster: &Cluster<'_>, flag: &str) -> Option<String> {
         |member: &Member<'_>| member.setting(flag).is_some_and(|value| SHARED.contains(&(flag, value)));
     cluster.members.iter().any(|member| !member.is_trilith() && has_default(member)).then(|| {
         let variable = flag.to_uppercase().replace('-', "_");
-        format!(
-            "# etcd shows only its flags, so first check whether its members set ETCD_{variable}; if not:"
-        )
+        format!("etcd shows only its flags, so first check whether its members set ETCD_{variable}.")
     })
 }

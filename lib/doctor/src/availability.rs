@@ -1,109 +1,139 @@
-//! Checks that a quorum exists, and that every member runs, is connected and keeps up.
+//! Checks that every member runs, serves, is connected and keeps up.
 
-use trilith_proto::trilithpb::Finding;
+use trilith_proto::trilithpb::report::Absence;
 
-use crate::cluster::{Cluster, Silent};
-use crate::finding::{CRITICAL, WARNING, critical_if, finding, shell_word};
+use crate::cluster::{Cluster, Member, Silent};
+use crate::finding::{CRITICAL, Problem, WARNING, critical_if, problem};
+use crate::quorum::{self, Votes};
+use crate::remedy::Remedy;
 
 /// A member may be this far behind, besides the entries that are in flight.
 const LAG_ENTRIES_MAX: u64 = 1000;
 
-const CHECK_NETWORK: [&str; 2] = [
-    "# let each member reach the peer URLs of all others, which this lists:",
-    "etcdctl member list --consistency=s",
-];
+const CHECK_NETWORK: &str =
+    "Let each member reach the peer URLs of all others, and trust their certificates.";
+const READ_LOG: &str =
+    "Read its log. After its start, a member takes no clients until it has a quorum and has caught up.";
 
-pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
-    let quorum = quorum(cluster);
-    let has_quorum = quorum.is_none();
-    let mut findings = vec![quorum, endpoints(cluster)];
-    // Without a quorum, these would only repeat its evidence, and their commands would fail.
-    if has_quorum {
-        findings.extend(down(cluster).map(|silent| member_down(cluster, silent)));
-        findings.extend([cut_off(cluster), links(cluster), lag(cluster), incomplete(cluster)]);
+pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Problem> {
+    let mut problems = vec![closed_endpoints(cluster), unresponsive_endpoints(cluster)];
+    match quorum::check(cluster) {
+        // The other checks would only repeat its evidence.
+        Some(no_quorum) => problems.insert(0, Some(no_quorum)),
+        None => {
+            problems.extend(cluster.missing().map(|silent| member_down(cluster, silent)));
+            let checks = [cut_off, not_serving, links, lag, incomplete];
+            problems.extend(checks.map(|check| check(cluster)));
+        }
     }
-    findings.into_iter().flatten().collect()
+    problems.into_iter().flatten().collect()
 }
 
-fn down<'a>(cluster: &'a Cluster<'a>) -> impl Iterator<Item = &'a Silent<'a>> {
-    cluster.silent.iter().filter(|silent| !silent.is_running)
-}
-
-/// Whether too few voters run, and the numbers that say so. None without a member list.
-fn votes(cluster: &Cluster<'_>) -> Option<(bool, String)> {
-    let voters = cluster.list.iter().filter(|member| !member.is_learner).count();
-    let up = voters - down(cluster).filter(|silent| !silent.listed.is_learner).count();
-    let quorum = voters / 2 + 1;
-    let margin = if up == quorum { ", so no further one may fail" } else { "" };
-    (voters > 0)
-        .then(|| (up < quorum, format!("{up} of {voters} voters are up; a quorum is {quorum}{margin}")))
-}
-
-fn quorum(cluster: &Cluster<'_>) -> Option<Finding> {
-    let (are_too_few, votes) = votes(cluster).unzip();
-    if cluster.leader().is_some() && are_too_few != Some(true) {
-        return None;
-    }
-
-    let leaderless =
-        cluster.evidence(|member| (member.status.leader == 0).then(|| "has no leader".to_owned()));
-    let down = down(cluster).map(|silent| format!("{}: {}", silent.name, silent.failure));
-    let fix = [
-        "# start the missing members, or repair the network between them",
-        "# only if they are lost for good, restart ONE survivor with its usual flags and this one:",
-        "# etcd --force-new-cluster  (first read docs/operations.md, Recover from a lost majority)",
-    ];
-    let summary = "No quorum: writes and linearizable reads fail";
-    finding(CRITICAL, "quorum", summary, votes.into_iter().chain(leaderless).chain(down), &fix)
-}
-
-fn member_down(cluster: &Cluster<'_>, silent: &Silent<'_>) -> Option<Finding> {
-    let (id, urls) = (silent.listed.id, shell_word(silent.listed.peer_ur_ls.join(",").as_bytes()));
-    let replace = format!("etcdctl member replace {id:x} --peer-urls={urls}");
-    let (state, command) = if trilith_proto::has_started(&silent.listed.client_ur_ls) {
-        ("does not answer", replace)
-    } else if silent.listed.name.is_empty() {
-        ("was added, but has never started", format!("etcdctl member remove {id:x}"))
-    } else {
-        ("has not started since the cluster was founded or restored", replace)
-    };
-
-    let behind = cluster.entries_behind(id).filter(|entries| *entries > 0);
-    let behind = behind.map(|entries| format!("it lags {entries} entries behind the leader"));
-    let evidence = [Some(silent.failure.to_owned()), votes(cluster).map(|(_, text)| text), behind];
-    let fix = ["# start it, or repair its network; if it is lost for good:", &command];
+fn member_down(cluster: &Cluster<'_>, silent: &Silent<'_>) -> Option<Problem> {
+    let (state, advice, remedy) = judge_absence(silent);
     let summary = format!("Member {} {state}", silent.name);
-    finding(WARNING, "member-down", &summary, evidence.into_iter().flatten(), &fix)
+
+    let behind = cluster.entries_behind(silent.listed.id).filter(|entries| *entries > 0);
+    let evidence = [
+        Some(silent.failure.clone()),
+        Votes::of(cluster).map(Votes::describe),
+        behind.map(|entries| format!("it lags {entries} entries behind the leader")),
+    ];
+
+    let found = problem(WARNING, "member-down", &summary, evidence.into_iter().flatten(), advice)?;
+    Some(Problem { remedies: Vec::from_iter(remedy), ..found })
 }
 
-fn endpoints(cluster: &Cluster<'_>) -> Option<Finding> {
-    let failures =
-        cluster.reports.iter().filter(|report| report.id == 0).map(|report| report.failure.clone());
+/// Returns what the member does, the advice, and the command.
+fn judge_absence(silent: &Silent<'_>) -> (&'static str, &'static [&'static str], Option<Remedy>) {
+    const START: &str = "Start it, or repair its network. If it has exited, its log says why.";
+    const REPLACE: &str = "If its data is lost, see docs/operations.md, \"Replace a member\".";
+
+    let listed = silent.listed;
+    let has_started = trilith_proto::has_started(&listed.client_ur_ls);
+    let remove = Some(Remedy::RemoveMember { id: listed.id });
+    match silent.absence {
+        Absence::Refused => (
+            "runs, but is refused",
+            &[
+                "Remove the cause that the error names. A restart alone does not help.",
+                "For another incarnation or cluster ID, see docs/starting.md, \"Another incarnation\".",
+            ],
+            None,
+        ),
+        Absence::Empty => (
+            "runs without data",
+            &["It joins by itself once its reason to wait is gone. See docs/starting.md, \"The cases\"."],
+            None,
+        ),
+        Absence::Unresponsive => ("accepts connections, but serves no clients", &[READ_LOG], None),
+        // Founders and restored members have a name before their first start.
+        Absence::Down if !has_started && listed.name.is_empty() => {
+            ("was added, but has never started", &["Start it. If it is not wanted, remove it."], remove)
+        }
+        Absence::Down if listed.is_learner => (
+            "does not answer",
+            &[START, "If it is lost for good, remove it. A learner has no vote, and no write depends on it."],
+            remove,
+        ),
+        // No report can show that a voter is lost for good, so there is no command.
+        Absence::Down if has_started => ("does not answer", &[START, REPLACE], None),
+        Absence::Down => {
+            ("has not started since the cluster was founded or restored", &[START, REPLACE], None)
+        }
+    }
+}
+
+/// The failures of the addresses that belong to no missing member.
+fn endpoint_failures(cluster: &Cluster<'_>, absence: Absence) -> Vec<String> {
+    let failed = cluster.reports.iter().filter(|report| report.id == 0 && report.absence() == absence);
+    failed.map(|report| report.failure.clone()).collect()
+}
+
+fn closed_endpoints(cluster: &Cluster<'_>) -> Option<Problem> {
     let is_total = cluster.members.is_empty();
     let summary = if is_total { "No endpoint answers" } else { "An endpoint does not answer" };
-    let fix =
-        ["# start the member, or correct --endpoints and the TLS flags; then:", "etcdctl endpoint health"];
-    finding(critical_if(is_total), "endpoint", summary, failures, &fix)
+    let advice = ["Start the member, or correct --endpoints and the TLS flags."];
+    problem(critical_if(is_total), "endpoint", summary, endpoint_failures(cluster, Absence::Down), &advice)
 }
 
-fn cut_off(cluster: &Cluster<'_>) -> Option<Finding> {
+fn unresponsive_endpoints(cluster: &Cluster<'_>) -> Option<Problem> {
+    let advice = [
+        READ_LOG,
+        "Until then it answers only at --listen-metrics-urls. Those of all members also work as --endpoints here.",
+    ];
+    let summary = "An endpoint accepts connections, but serves no clients";
+    let evidence = endpoint_failures(cluster, Absence::Unresponsive);
+    problem(critical_if(cluster.members.is_empty()), "endpoint", summary, evidence, &advice)
+}
+
+fn cut_off(cluster: &Cluster<'_>) -> Option<Problem> {
     let evidence = cluster.evidence(|member| {
-        (member.status.leader == 0).then(|| "has no leader, although other members have one".to_owned())
+        let refusal = member.refusal().filter(|_| member.status.leader == 0)?;
+        Some(format!("{refusal}, although other members have a leader"))
     });
-    finding(CRITICAL, "cut-off", "A member is cut off from the quorum", evidence, &CHECK_NETWORK)
+    problem(CRITICAL, "cut-off", "A member is cut off from the quorum", evidence, &[CHECK_NETWORK])
 }
 
-fn links(cluster: &Cluster<'_>) -> Option<Finding> {
+/// Covers the reasons that have no finding of their own.
+fn not_serving(cluster: &Cluster<'_>) -> Option<Problem> {
     let evidence = cluster.evidence(|member| {
-        let lost =
-            cluster.members.iter().filter(|peer| member.metrics.is_connected_to(peer.id) == Some(false));
-        let names: Vec<_> = lost.map(|peer| peer.name.as_str()).collect();
-        (!names.is_empty()).then(|| format!("has no connection to {}", names.join(", ")))
+        let is_covered = member.status.leader == 0 || member.is_stalled();
+        member.refusal().filter(|_| !is_covered).map(str::to_owned)
     });
-    finding(WARNING, "link-down", "Running members do not reach each other", evidence, &CHECK_NETWORK)
+
+    let serves = |member: &Member<'_>| member.refusal().is_none() && !member.status.is_learner;
+    let severity = critical_if(!cluster.members.iter().any(serves));
+    let advice = ["If this lasts, read its log, and check its disk and its links to the others."];
+    problem(severity, "not-serving", "A member runs, but serves no linearizable reads", evidence, &advice)
 }
 
-fn lag(cluster: &Cluster<'_>) -> Option<Finding> {
+fn links(cluster: &Cluster<'_>) -> Option<Problem> {
+    let summary = "Running members do not reach each other";
+    problem(WARNING, "link-down", summary, cluster.broken_links(), &[CHECK_NETWORK])
+}
+
+fn lag(cluster: &Cluster<'_>) -> Option<Problem> {
     let in_flight =
         cluster.members.iter().map(|member| member.metrics.count("etcd_server_proposals_pending"));
     let limit = in_flight.fold(LAG_ENTRIES_MAX, u64::saturating_add);
@@ -111,25 +141,22 @@ fn lag(cluster: &Cluster<'_>) -> Option<Finding> {
         let behind = cluster.entries_behind(member.id).filter(|behind| *behind > limit)?;
         Some(format!("{behind} entries behind the leader"))
     });
-    let fix = [
-        "# if the lag does not shrink, check the network, and on that host the disk:",
-        "etcdutl disk check DIR",
-    ];
-    finding(WARNING, "lag", "A member lags behind", evidence, &fix)
+    let advice = ["If the lag does not shrink, check the network, disk and processors of that host."];
+    problem(WARNING, "lag", "A member lags behind", evidence, &advice)
 }
 
 /// A learner refuses logins, so its metrics are all that it can give. That is no fault, but without a member list,
 /// no diagnosis is complete.
-fn incomplete(cluster: &Cluster<'_>) -> Option<Finding> {
+fn incomplete(cluster: &Cluster<'_>) -> Option<Problem> {
     let evidence = cluster.evidence(|member| {
         Some(member.report.failure.clone()).filter(|failure| !failure.is_empty() && !member.status.is_learner)
     });
     if evidence.is_empty() && cluster.list.is_empty() {
         let evidence = cluster.evidence(|_| Some("gave no member list".to_owned()));
-        let fix = ["# ask a voter, not a learner or a proxy:", "etcdctl doctor --endpoints=CLIENT_URL"];
-        return finding(WARNING, "incomplete", "The other members are unknown", evidence, &fix);
+        let advice = ["Give --endpoints the client URL of a voter, not of a learner or a proxy."];
+        return problem(WARNING, "incomplete", "The other members are unknown", evidence, &advice);
     }
 
-    let fix = ["# read the log of that member; if it asks for a user:", "etcdctl doctor --user=root"];
-    finding(WARNING, "incomplete", "A member could be examined only in part", evidence, &fix)
+    let advice = ["If it asks for a user, repeat with --user. Otherwise read the log of that member."];
+    problem(WARNING, "incomplete", "A member could be examined only in part", evidence, &advice)
 }

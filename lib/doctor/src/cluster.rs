@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use trilith_proto::etcdserverpb::{self as pb, StatusResponse};
-use trilith_proto::trilithpb::member_report::Volume;
-use trilith_proto::trilithpb::{LeaderChange, LoggedError, MemberReport, MemberSummary};
+use trilith_proto::trilithpb::report::Absence;
+use trilith_proto::trilithpb::{LeaderChange, LoggedError, MemberSummary, Report};
 
-use crate::finding::{printable, shell_word};
 use crate::metrics::Metrics;
+use crate::text::printable;
 
 const ELECTIONS_MAX: usize = 10;
 const BUILD: &str = "trilith_build_info";
@@ -17,7 +17,7 @@ const BUILD: &str = "trilith_build_info";
 pub(crate) struct Member<'a> {
     pub(crate) id: u64,
     pub(crate) name: String,
-    pub(crate) report: &'a MemberReport,
+    pub(crate) report: &'a Report,
     pub(crate) status: &'a StatusResponse,
     pub(crate) metrics: Metrics<'a>,
     pub(crate) earlier: Metrics<'a>,
@@ -27,16 +27,31 @@ pub(crate) struct Member<'a> {
 pub(crate) struct Silent<'a> {
     pub(crate) listed: &'a pb::Member,
     pub(crate) name: String,
-    pub(crate) failure: &'a str,
+    /// The strongest evidence of all attempts to reach it, and the errors of the attempts that have found it.
+    pub(crate) absence: Absence,
+    pub(crate) failure: String,
+    /// Whether it seems to take part in the cluster.
     pub(crate) is_running: bool,
 }
 
+/// The last entry of a log. The order is raft's: the greater log is more up to date.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LogEnd {
+    pub(crate) term: u64,
+    pub(crate) index: u64,
+}
+
 pub(crate) struct Cluster<'a> {
-    pub(crate) reports: &'a [MemberReport],
+    pub(crate) reports: &'a [Report],
     /// The list of the member that is most up to date.
     pub(crate) list: &'a [pb::Member],
     pub(crate) members: Vec<Member<'a>>,
     pub(crate) silent: Vec<Silent<'a>>,
+}
+
+/// Whether a report comes from a member that runs Trilith. Its status has etcd's version.
+pub fn is_of_trilith(report: &Report) -> bool {
+    report.backup.is_some() || Metrics(&report.metrics).value("trilith_disk_full").is_some()
 }
 
 fn name_in(list: &[pb::Member], id: u64) -> String {
@@ -45,32 +60,80 @@ fn name_in(list: &[pb::Member], id: u64) -> String {
 }
 
 impl<'a> Cluster<'a> {
-    pub(crate) fn of(reports: &'a [MemberReport]) -> Cluster<'a> {
-        let applied = |report: &&MemberReport| report.status.as_ref().map(|status| status.raft_applied_index);
+    pub(crate) fn of(reports: &'a [Report]) -> Cluster<'a> {
+        let applied = |report: &&Report| report.status.as_ref().map(|status| status.raft_applied_index);
         let newest = reports.iter().filter(|report| !report.members.is_empty()).max_by_key(applied);
         let list = newest.map_or(&[][..], |report| &report.members);
 
         let answering = reports.iter().filter_map(|report| {
-            let (metrics, earlier) = (Metrics(&report.metrics), Metrics(&report.earlier_metrics));
-            let (id, name) = (report.id, name_in(list, report.id));
-            Some(Member { id, name, report, status: report.status.as_ref()?, metrics, earlier })
+            Some(Member {
+                id: report.id,
+                name: name_in(list, report.id),
+                report,
+                status: report.status.as_ref()?,
+                metrics: Metrics(&report.metrics),
+                earlier: Metrics(&report.earlier_metrics),
+            })
         });
         let mut members: Vec<_> = answering.collect();
-        members.sort_by_key(|member| (member.name.clone(), member.id, !member.report.failure.is_empty()));
+        members.sort_by_key(|member| {
+            let is_partial = !member.report.failure.is_empty();
+            (member.name.clone(), member.id, is_partial, member.report.key_hash.is_none())
+        });
         members.dedup_by_key(|member| member.id);
 
         let silent = list.iter().filter(|listed| members.iter().all(|member| member.id != listed.id));
         let silent = silent.map(|listed| {
             let mut attempts = reports.iter().filter(|report| report.id == listed.id);
-            let is_running = attempts.clone().any(|report| report.running);
-            let failure = attempts.next_back().map_or("it was not asked", |report| &report.failure);
-            Silent { listed, name: name_in(list, listed.id), failure, is_running }
+            let absence = attempts.clone().map(Report::absence).max().unwrap_or(Absence::Down);
+            let strongest = attempts.clone().filter(|report| report.absence() == absence);
+            let failures: BTreeSet<&str> = strongest.map(|report| report.failure.as_str()).collect();
+            let failure = if failures.is_empty() {
+                "it was not asked".to_owned()
+            } else {
+                Vec::from_iter(failures).join("; ")
+            };
+
+            // A gauge of a peer may lag behind, but a member's own response does not.
+            let has_responded = absence >= Absence::Empty;
+            Silent {
+                listed,
+                name: name_in(list, listed.id),
+                absence,
+                failure,
+                is_running: !has_responded && attempts.any(|report| report.running),
+            }
         });
         Cluster { reports, list, silent: silent.collect(), members }
     }
 
     pub(crate) fn name_of(&self, id: u64) -> String {
         name_in(self.list, id)
+    }
+
+    /// The listed members that take no part in the cluster.
+    pub(crate) fn missing(&self) -> impl Iterator<Item = &Silent<'a>> {
+        self.silent.iter().filter(|silent| !silent.is_running)
+    }
+
+    /// Whether the reports come from more than one cluster.
+    pub(crate) fn has_several_ids(&self) -> bool {
+        let ids: BTreeSet<u64> = self.members.iter().filter_map(Member::cluster_id).collect();
+        ids.len() > 1
+    }
+
+    /// A line for each connection that a member lacks to another one that has answered.
+    pub(crate) fn broken_links(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for member in &self.members {
+            let is_lost = |peer: &&Member<'a>| member.metrics.is_connected_to(peer.id) == Some(false);
+            for peer in self.members.iter().filter(is_lost) {
+                let failure = member.report.link_failures.iter().find(|failure| failure.id == peer.id);
+                let cause = failure.map(|failure| format!(": {}", failure.error)).unwrap_or_default();
+                lines.push(format!("{}: has no connection to {}{cause}", member.name, peer.name));
+            }
+        }
+        lines
     }
 
     /// A line for each member of which `describe` says something.
@@ -102,7 +165,7 @@ impl<'a> Cluster<'a> {
         )
     }
 
-    fn member(&self, id: u64) -> Option<&Member<'a>> {
+    pub(crate) fn member(&self, id: u64) -> Option<&Member<'a>> {
         self.members.iter().find(|member| member.id == id)
     }
 
@@ -153,7 +216,30 @@ impl<'a> Cluster<'a> {
 
 impl<'a> Member<'a> {
     pub(crate) fn is_trilith(&self) -> bool {
-        self.report.backup.is_some() || self.metrics.value("trilith_disk_full").is_some()
+        is_of_trilith(self.report)
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<u64> {
+        Some(self.status.header?.cluster_id).filter(|id| *id != 0)
+    }
+
+    /// Why it serves no linearizable read. None if it does, or if that is unknown.
+    pub(crate) fn refusal(&self) -> Option<&'a str> {
+        match self.report.refusal.as_str() {
+            "" => (self.status.leader == 0).then_some("it has no leader"),
+            refusal => Some(refusal),
+        }
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.metrics.count("trilith_clients_diverted") > 0
+    }
+
+    /// etcd and release 0.2 do not report it.
+    pub(crate) fn log_end(&self) -> Option<LogEnd> {
+        let term = self.metrics.value("trilith_log_last_term")? as u64;
+        let index = self.metrics.value("trilith_log_last_index")? as u64;
+        Some(LogEnd { term, index })
     }
 
     /// The server and its release.
@@ -214,10 +300,4 @@ impl<'a> Member<'a> {
             ..basics
         }
     }
-}
-
-/// A volume's directory as an argument, or a placeholder for it.
-pub(crate) fn directory(volume: Option<&Volume>) -> String {
-    let known = volume.filter(|volume| !volume.path.is_empty());
-    known.map_or_else(|| "DIR".to_owned(), |volume| shell_word(volume.path.as_bytes()))
 }

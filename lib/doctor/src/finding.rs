@@ -1,7 +1,10 @@
-//! Builds findings, and makes text from outside safe for a terminal and a shell.
+//! Builds findings, and decides whether they may have a command.
 
-use trilith_gocompat::escape;
 use trilith_proto::trilithpb::Finding;
+
+use crate::cluster::Cluster;
+use crate::remedy::{self, Etcdctl, Remedy};
+use crate::text::{comment, printable};
 
 /// The severity of a finding that makes requests fail now, or puts data at risk.
 pub const CRITICAL: &str = "critical";
@@ -9,42 +12,76 @@ pub(crate) const WARNING: &str = "warning";
 pub(crate) const NOTE: &str = "note";
 
 /// A longer line of evidence is cut off. A key may have a megabyte.
-const EVIDENCE_CHARS_MAX: usize = 400;
+const EVIDENCE_CHARS_MAX: usize = 1000;
+/// With one of these findings, a command could fail, reach the wrong cluster, or disarm the wrong alarm.
+const BLOCKERS: [&str; 9] = [
+    "quorum",
+    "cut-off",
+    "not-serving",
+    "stall",
+    "incomplete",
+    "cluster-id",
+    "member-list",
+    "corruption",
+    "diverged",
+];
+
+/// What a check has found.
+pub(crate) struct Problem {
+    pub(crate) finding: Finding,
+    /// The check has verified that these steps remove the finding. Most findings have none.
+    pub(crate) remedies: Vec<Remedy>,
+}
 
 pub(crate) fn critical_if(is_critical: bool) -> &'static str {
     if is_critical { CRITICAL } else { WARNING }
 }
 
-/// Returns a finding, unless there is no evidence for it.
-pub(crate) fn finding(
+/// Returns a problem, unless there is no evidence for it. Each line of `advice` becomes a comment.
+pub(crate) fn problem(
     severity: &str,
     check: &str,
     summary: &str,
     evidence: impl IntoIterator<Item = String>,
-    fix: &[&str],
-) -> Option<Finding> {
+    advice: &[impl AsRef<str>],
+) -> Option<Problem> {
     let shortened = |line: String| printable(&String::from_iter(line.chars().take(EVIDENCE_CHARS_MAX)));
     let evidence: Vec<_> = evidence.into_iter().map(shortened).collect();
-    (!evidence.is_empty()).then(|| Finding {
+    if evidence.is_empty() {
+        return None;
+    }
+
+    let finding = Finding {
         severity: severity.to_owned(),
         check: check.to_owned(),
         summary: printable(summary),
         evidence,
-        fix: fix.iter().map(|line| printable(line)).collect(),
-    })
+        fix: advice.iter().map(|line| comment(line.as_ref())).collect(),
+    };
+    Some(Problem { finding, remedies: Vec::new() })
 }
 
-/// Escapes the characters that a terminal would interpret or hide. Escaped text stays as it is.
-pub(crate) fn printable(text: &str) -> String {
-    let shown = |c: char| if c.is_ascii_graphic() { c.into() } else { escape(c.to_string().as_bytes()) };
-    text.chars().map(shown).collect()
+/// Completes each finding with its command, or with the reason why it has none yet.
+pub(crate) fn add_commands(cluster: &Cluster<'_>, problems: Vec<Problem>, etcdctl: &Etcdctl) -> Vec<Finding> {
+    let obstacle = obstacle(cluster, &problems);
+    let completed = |Problem { mut finding, remedies }| {
+        if !remedies.is_empty() {
+            match &obstacle {
+                Some(obstacle) => finding.fix.push(comment(obstacle)),
+                None => finding.fix.extend(remedy::lines(&remedies, etcdctl)),
+            }
+        }
+        finding
+    };
+    problems.into_iter().map(completed).collect()
 }
 
-/// Quotes any bytes as one word for a shell.
-pub(crate) fn shell_word(bytes: &[u8]) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"_./:@,+-".contains(byte);
-    let spelled =
-        |byte: &u8| if is_plain(byte) { char::from(*byte).into() } else { format!("\\x{byte:02x}") };
-    let word: String = bytes.iter().map(spelled).collect();
-    if !bytes.is_empty() && bytes.iter().all(is_plain) { word } else { format!("$'{word}'") }
+fn obstacle(cluster: &Cluster<'_>, problems: &[Problem]) -> Option<String> {
+    let mut checks = problems.iter().map(|problem| problem.finding.check.as_str());
+    if let Some(check) = checks.find(|check| BLOCKERS.contains(check)) {
+        return Some(format!("Resolve the finding {check} first. Then doctor prints the command."));
+    }
+
+    let is_restricted = cluster.reports.iter().any(|report| report.restricted);
+    is_restricted.then(|| "Only root may do that. For root, doctor prints the command.".to_owned())
 }

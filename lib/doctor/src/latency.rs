@@ -1,9 +1,9 @@
 //! Checks disks and links against raft's timeouts, and counts the elections that slow ones cause.
 
-use trilith_proto::trilithpb::Finding;
+use std::iter::successors;
 
-use crate::cluster::{Cluster, Member, directory};
-use crate::finding::{WARNING, critical_if, finding};
+use crate::cluster::{Cluster, Member};
+use crate::finding::{Problem, WARNING, critical_if, problem};
 use crate::metrics::Samples;
 use crate::settings::{ELECTION, HEARTBEAT};
 
@@ -20,8 +20,12 @@ const ELECTION_MILLIS_MAX: u64 = 50_000;
 /// A rolling restart of five members may cause this many changes of the leader in a period.
 const LEADER_CHANGES_MAX: u64 = 5;
 const PERIOD_SECONDS: u64 = 600;
+/// The 99th percentile of syncs is slow if more than one in this many is.
+const SYNCS_PER_SLOW_ONE: u64 = 100;
+const DEFAULT_HEARTBEAT_MILLIS: u64 = 100;
+const DEFAULT_ELECTION_MILLIS: u64 = 1000;
 
-pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
+pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Problem> {
     let disks = cluster.members.iter().map(slow_disk);
     disks.chain([slow_links(cluster), elections(cluster)]).flatten().collect()
 }
@@ -29,7 +33,10 @@ pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
 /// The heartbeat interval and the election timeout in milliseconds. Unknown ones count as the defaults.
 fn timeouts(member: &Member<'_>) -> (u64, u64) {
     let millis = |flag| member.setting(flag).and_then(|value| value.parse().ok());
-    (millis(HEARTBEAT).unwrap_or(100), millis(ELECTION).unwrap_or(1000))
+    (
+        millis(HEARTBEAT).unwrap_or(DEFAULT_HEARTBEAT_MILLIS),
+        millis(ELECTION).unwrap_or(DEFAULT_ELECTION_MILLIS),
+    )
 }
 
 fn recent_samples(member: &Member<'_>, buckets: &'static str, to: &str, limit_millis: u64) -> Samples {
@@ -39,26 +46,37 @@ fn recent_samples(member: &Member<'_>, buckets: &'static str, to: &str, limit_mi
 }
 
 /// Judges the 99th percentile.
-fn slow_disk(member: &Member<'_>) -> Option<Finding> {
+fn slow_disk(member: &Member<'_>) -> Option<Problem> {
     let exceeds = |flag, millis| {
-        let (Samples { above, all }, period) = (recent_samples(member, SYNCS, "", millis), member.period());
-        (above >= SLOW_SYNCS_MIN && above > all / 100).then(|| {
+        let Samples { above, all } = recent_samples(member, SYNCS, "", millis);
+        let period = member.period();
+        (above >= SLOW_SYNCS_MIN && above > all / SYNCS_PER_SLOW_ONE).then(|| {
             format!("{above} of {all} syncs of its log {period} took longer than --{flag}, {millis} ms")
         })
     };
     let (heartbeat, election) = timeouts(member);
     let evidence = [exceeds(HEARTBEAT, heartbeat), exceeds(ELECTION, election)];
 
-    let command = format!("etcdutl disk check {}", directory(member.report.volumes.last()));
-    let fix =
-        ["# give its log a faster disk with --wal-dir; on that host, this measures the disk:", &command];
+    let advice = [
+        "Look for other work on that disk, or give the log a faster one: docs/operations.md, \"Move the log to \
+         another disk\".",
+        "To measure a disk, see docs/disk-check.md. That load can stall a member on the same disk.",
+    ];
     let summary = format!("The disk of {} is too slow for the timeouts", member.name);
-    finding(critical_if(evidence[1].is_some()), "slow-disk", &summary, evidence.into_iter().flatten(), &fix)
+    problem(
+        critical_if(evidence[1].is_some()),
+        "slow-disk",
+        &summary,
+        evidence.into_iter().flatten(),
+        &advice,
+    )
 }
 
 /// Judges the median.
-fn slow_links(cluster: &Cluster<'_>) -> Option<Finding> {
-    let (mut evidence, mut enough) = (Vec::new(), 0);
+fn slow_links(cluster: &Cluster<'_>) -> Option<Problem> {
+    let mut evidence = Vec::new();
+    // The election timeout that would suit all links.
+    let mut enough = 0;
     for member in &cluster.members {
         for peer in cluster.list {
             let slow_for = |election: u64| {
@@ -73,29 +91,27 @@ fn slow_links(cluster: &Cluster<'_>) -> Option<Finding> {
             evidence.push(format!(
                 "{link}: {above} of {all} round trips took longer than {limit} ms, a tenth of --{ELECTION}"
             ));
-            let mut longer = (1..16).map(|doublings| election.saturating_mul(1 << doublings));
+            let mut longer = successors(election.checked_mul(2), |millis| millis.checked_mul(2))
+                .take_while(|millis| (1..ELECTION_MILLIS_MAX).contains(millis));
             enough = enough.max(longer.find(|election| slow_for(*election).is_none()).unwrap_or(u64::MAX));
         }
     }
 
     let election = enough.min(ELECTION_MILLIS_MAX);
     let heartbeat = election / ROUND_TRIPS_PER_ELECTION_TIMEOUT;
-    let fix = format!(
-        "# restart the members, one at a time, with --{HEARTBEAT}={heartbeat} --{ELECTION}={election}"
-    );
-    finding(WARNING, "slow-link", "A link is too slow for the timeouts", evidence, &[&fix])
+    let advice = [format!(
+        "Restart the members, one at a time, with --{HEARTBEAT}={heartbeat} --{ELECTION}={election}."
+    )];
+    problem(WARNING, "slow-link", "A link is too slow for the timeouts", evidence, &advice)
 }
 
-fn elections(cluster: &Cluster<'_>) -> Option<Finding> {
+fn elections(cluster: &Cluster<'_>) -> Option<Problem> {
     let evidence = cluster.evidence(|member| {
         let changes = member.increase("etcd_server_leader_changes_seen_total");
         let periods = if member.earlier.0.is_empty() { member.uptime_seconds()? / PERIOD_SECONDS } else { 1 };
         (changes / periods.max(1) > LEADER_CHANGES_MAX)
             .then(|| format!("{changes} new leaders {}", member.period()))
     });
-    let fix = [
-        "# look for restarts and busy hosts, or raise --election-timeout; on each host:",
-        "etcdutl disk check DIR",
-    ];
-    finding(WARNING, "elections", "The leader changes often", evidence, &fix)
+    let advice = ["Look for restarts, busy hosts and slow disks, or raise --election-timeout."];
+    problem(WARNING, "elections", "The leader changes often", evidence, &advice)
 }

@@ -2,9 +2,10 @@
 
 use trilith_proto::etcdserverpb::{ResponseHeader, StatusResponse};
 
+pub(crate) const COMPACT_REVISION: &str = "etcd_debugging_mvcc_compact_revision";
 /// The starts of the names that the checks read.
 const USED: [&str; 11] = [
-    "etcd_debugging_mvcc_compact_revision",
+    COMPACT_REVISION,
     "etcd_debugging_mvcc_db_compaction_last",
     "etcd_debugging_mvcc_keys_total",
     "etcd_debugging_mvcc_slow_watcher_total",
@@ -71,6 +72,17 @@ impl<'a> Metrics<'a> {
     pub fn is_connected_to(self, peer: u64) -> Option<bool> {
         let peer = format!("{peer:x}");
         Some(self.all("etcd_network_active_peers").find(|series| series.label("Remote") == peer)?.value > 0.0)
+    }
+
+    /// The peers that the member has a connection to.
+    pub(crate) fn connected_peers(self) -> impl Iterator<Item = u64> {
+        let active = self.all("etcd_network_active_peers").filter(|series| series.value > 0.0);
+        active.filter_map(|series| u64::from_str_radix(series.label("Remote"), 16).ok())
+    }
+
+    /// The revision of the last compaction; 0 if there was none, or if the page does not say.
+    pub fn compact_revision(self) -> u64 {
+        self.count(COMPACT_REVISION)
     }
 
     pub(crate) fn all(self, name: &'a str) -> impl Iterator<Item = Series<'a>> {

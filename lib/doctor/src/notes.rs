@@ -4,17 +4,31 @@ use trilith_proto::trilithpb::Finding;
 use trilith_telemetry::log_value::human_bytes;
 
 use crate::cluster::{Cluster, Member};
-use crate::finding::{CRITICAL, NOTE, finding};
+use crate::finding::{CRITICAL, NOTE, problem};
+use crate::keys;
 use crate::settings::{ELECTION, V2};
 
 /// The releases of etcd that Trilith replaces.
 const REPLACED: [&str; 4] = ["3.4.", "3.5.", "3.6.", "3.7."];
 /// With one of these warnings, stopping a member may end the quorum.
-const MIGRATION_BLOCKERS: [&str; 5] = ["member-down", "link-down", "lag", "incomplete", "stall"];
+const MIGRATION_BLOCKERS: [&str; 6] =
+    ["member-down", "not-serving", "link-down", "lag", "incomplete", "stall"];
+const NOT_READY: &str = "The cluster is not ready to migrate to Trilith";
+/// The check of the note that says what a return to etcd needs.
+pub const WAY_BACK: &str = "way-back";
 
 pub(crate) fn all(cluster: &Cluster<'_>, findings: &[Finding]) -> Vec<Finding> {
     let notes = [not_examined(cluster), no_backup(cluster), migration(cluster, findings), way_back(cluster)];
     notes.into_iter().flatten().collect()
+}
+
+fn note(
+    check: &str,
+    summary: &str,
+    evidence: impl IntoIterator<Item = String>,
+    advice: &[&str],
+) -> Option<Finding> {
+    Some(problem(NOTE, check, summary, evidence, advice)?.finding)
 }
 
 fn not_examined(cluster: &Cluster<'_>) -> Option<Finding> {
@@ -33,7 +47,7 @@ fn not_examined(cluster: &Cluster<'_>) -> Option<Finding> {
     });
     let running = cluster.silent.iter().filter(|silent| silent.is_running);
     evidence.extend(running.map(|silent| format!("{}: everything ({})", silent.name, silent.failure)));
-    finding(NOTE, "not-examined", "Some things could not be examined", evidence, &[])
+    note("not-examined", "Some things could not be examined", evidence, &[])
 }
 
 /// Only a note, since snapshots may be saved from outside.
@@ -43,7 +57,7 @@ fn no_backup(cluster: &Cluster<'_>) -> Option<Finding> {
     let is_off =
         !cluster.members.is_empty() && cluster.silent.is_empty() && cluster.members.iter().all(is_off);
     let evidence = is_off.then(|| "no member has --trilith-backup-url".to_owned());
-    finding(NOTE, "no-backup", "There is no continuous backup", evidence, &[])
+    note("no-backup", "There is no continuous backup", evidence, &[])
 }
 
 fn migration(cluster: &Cluster<'_>, findings: &[Finding]) -> Option<Finding> {
@@ -57,13 +71,14 @@ fn migration(cluster: &Cluster<'_>, findings: &[Finding]) -> Option<Finding> {
     let unseen = cluster.silent.iter().filter(|silent| silent.is_running);
     obstacles.extend(unseen.map(|silent| format!("{}: not examined; add it to --endpoints", silent.name)));
     if !obstacles.is_empty() {
-        return finding(
-            NOTE,
-            "migration-blocked",
-            "The cluster is not ready to migrate to Trilith",
-            obstacles,
-            &[],
-        );
+        return note("migration-blocked", NOT_READY, obstacles, &[]);
+    }
+
+    // A migration would carry a difference along, and then stop the members of the minority.
+    let not_compared = keys::not_compared(cluster);
+    if !not_compared.is_empty() {
+        let advice = ["Repeat as root. A large store needs a longer --command-timeout."];
+        return note("migration-blocked", NOT_READY, not_compared, &advice);
     }
 
     let mut needs = vec![
@@ -73,11 +88,8 @@ fn migration(cluster: &Cluster<'_>, findings: &[Finding]) -> Option<Finding> {
     if cluster.list.iter().filter(|member| !member.is_learner).count() < 3 {
         needs.push("with fewer than three voters, the cluster is down while a member restarts".to_owned());
     }
-    let steps = [
-        "etcdctl snapshot save backup.db",
-        "# then restart one member at a time with Trilith: docs/migration.md",
-    ];
-    finding(NOTE, "migration-ready", "The cluster is ready to migrate to Trilith", needs, &steps)
+    let steps = ["Save a snapshot. Then restart one member at a time with Trilith: docs/migration.md."];
+    note("migration-ready", "The cluster is ready to migrate to Trilith", needs, &steps)
 }
 
 fn obstacle(member: &Member<'_>) -> Option<String> {
@@ -116,11 +128,6 @@ fn way_back(cluster: &Cluster<'_>) -> Option<Finding> {
     if cluster.members.iter().any(|member| member.setting(V2) == Some("true")) {
         needs.push("etcd 3.7 does not serve the v2 API, which is enabled here".to_owned());
     }
-    let mut volumes = cluster.reports.iter().flat_map(|report| &report.volumes);
-    let log = if volumes.any(|volume| volume.content == "log") { " --wal-dir WAL_DIR" } else { "" };
-    let steps = [
-        "# one member at a time: stop it, run this, and start etcd without the --trilith flags:",
-        &format!("etcdutl export --in-place --data-dir DIR{log}"),
-    ];
-    finding(NOTE, "way-back", "The way back leads to etcd 3.7", needs, &steps)
+    let steps = ["Export one member at a time, and start it with etcd: docs/migration.md, \"In place\"."];
+    note(WAY_BACK, "The way back leads to etcd 3.7", needs, &steps)
 }

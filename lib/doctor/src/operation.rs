@@ -1,12 +1,12 @@
-//! Checks each member for damage, stalls, expiring certificates, a failing backup and lagging watchers.
+//! Checks each member for damage, stalls, dangerous flags, expiring certificates, a failing backup and slow watchers.
 
 use std::collections::BTreeSet;
 
 use trilith_gocompat::escape;
-use trilith_proto::trilithpb::Finding;
 
 use crate::cluster::{Cluster, Member};
-use crate::finding::{CRITICAL, WARNING, critical_if, finding};
+use crate::finding::{CRITICAL, Problem, WARNING, critical_if, problem};
+use crate::settings::{DANGEROUS, FORCE_NEW_CLUSTER};
 
 const DAY_SECONDS: f64 = 86_400.0;
 /// The packaged alerts have the same two limits.
@@ -17,56 +17,70 @@ const WATCHER_REVISIONS_MAX: i64 = 1000;
 
 /// What a handshake says about the other side's certificate, and about its own.
 const EXPIRY_ERRORS: [&str; 2] = ["certificate has expired", "expired certificate"];
-const RENEW: [&str; 2] = [
-    "# replace the files of --cert-file or --peer-cert-file, and their keys; no restart is needed",
-    "# with kubeadm: kubeadm certs renew etcd-server && kubeadm certs renew etcd-peer",
-];
+const RENEW: &str =
+    "Replace the files of --cert-file or --peer-cert-file, and their keys. No restart is needed.";
+const CORRUPT_MEMBER: &str = "docs/operations.md, \"Recover from a corrupt member\"";
 
-pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
+pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Problem> {
     let checks = [corruption, damage, stalls, lost_backup, failing_backup, watchers, refused_certificates];
-    let findings = checks.iter().map(|check| check(cluster));
-    findings.chain(cluster.members.iter().map(certificates)).flatten().collect()
+    let mut problems = Vec::from(checks.map(|check| check(cluster)));
+    problems.extend(dangerous_flags(cluster));
+    problems.extend(cluster.members.iter().map(certificates));
+    problems.into_iter().flatten().collect()
 }
 
-fn corruption(cluster: &Cluster<'_>) -> Option<Finding> {
-    let fix = [
-        "# stop and replace that member, and only then disarm the alarm:",
-        "etcdctl member replace NAME --peer-urls=URL && etcdctl alarm disarm",
+fn corruption(cluster: &Cluster<'_>) -> Option<Problem> {
+    let advice = [
+        "Do not disarm the alarm before you know which members have the right data.".to_owned(),
+        format!("See {CORRUPT_MEMBER}."),
     ];
-    finding(
-        CRITICAL,
-        "corruption",
-        "A member is corrupt: requests are refused",
-        cluster.alarms("CORRUPT"),
-        &fix,
-    )
+    let summary = "A member is corrupt: requests are refused";
+    problem(CRITICAL, "corruption", summary, cluster.alarms("CORRUPT"), &advice)
 }
 
-/// The same line for each member that has this gauge set.
-fn with_gauge(cluster: &Cluster<'_>, gauge: &'static str, line: &str) -> Vec<String> {
-    cluster.evidence(|member| (member.metrics.count(gauge) > 0).then(|| line.to_owned()))
+fn damage(cluster: &Cluster<'_>) -> Option<Problem> {
+    let evidence = cluster.evidence(|member| {
+        (member.metrics.count("trilith_store_damaged") > 0).then(|| "its repair has not finished".to_owned())
+    });
+    let advice = [format!("Check its disk. If its log says that the repair fails, see {CORRUPT_MEMBER}.")];
+    problem(WARNING, "damage", "A database file is damaged", evidence, &advice)
 }
 
-fn damage(cluster: &Cluster<'_>) -> Option<Finding> {
-    let evidence = with_gauge(cluster, "trilith_store_damaged", "its repair has not finished");
-    let fix = [
-        "# check its disk; if its log says that the repair fails:",
-        "etcdctl member replace NAME --peer-urls=URL",
-    ];
-    finding(WARNING, "damage", "A database file is damaged", evidence, &fix)
+fn stalls(cluster: &Cluster<'_>) -> Option<Problem> {
+    let evidence = cluster.evidence(|member| {
+        let reason = member.refusal().unwrap_or("it sends its clients to the others");
+        member.is_stalled().then(|| reason.to_owned())
+    });
+    let advice = ["Do not restart it. See docs/operations.md, \"A stalled member\"."];
+    problem(WARNING, "stall", "A member is stalled", evidence, &advice)
 }
 
-fn stalls(cluster: &Cluster<'_>) -> Option<Finding> {
-    let evidence = with_gauge(cluster, "trilith_clients_diverted", "sends its clients to the others");
-    let fix = ["# do not restart it; this gives the reason:", "curl CLIENT_URL/readyz"];
-    finding(WARNING, "stall", "A member is stalled", evidence, &fix)
+fn dangerous_flags(cluster: &Cluster<'_>) -> impl Iterator<Item = Option<Problem>> {
+    DANGEROUS.iter().map(|danger| {
+        let argument =
+            if danger.value { format!("--{}", danger.flag) } else { format!("--{}=false", danger.flag) };
+        let evidence = cluster
+            .evidence(|member| member.setting(danger.flag).map(|_| format!("was started with {argument}")));
+        let advice = [
+            danger.consequence.to_owned(),
+            "Remove it from the flags, the variables or the configuration file before any restart."
+                .to_owned(),
+            "Then restart those members, one at a time.".to_owned(),
+        ];
+
+        // Any crash of that member would divide the cluster, since its service manager starts it again.
+        let is_critical = danger.flag == FORCE_NEW_CLUSTER && cluster.list.len() > 1;
+        let summary = format!("A member runs with {argument}");
+        problem(critical_if(is_critical), "dangerous-flag", &summary, evidence, &advice)
+    })
 }
 
-fn certificates(member: &Member<'_>) -> Option<Finding> {
-    let (mut evidence, mut has_expired) = (Vec::new(), false);
+fn certificates(member: &Member<'_>) -> Option<Problem> {
+    let mut evidence = Vec::new();
+    let mut has_expired = false;
     for expiry in member.metrics.all("trilith_certificate_expiry_timestamp_seconds") {
-        let (port, days) =
-            (expiry.label("port"), (expiry.value - member.report.unix_seconds as f64) / DAY_SECONDS);
+        let port = expiry.label("port");
+        let days = (expiry.value - member.report.unix_seconds as f64) / DAY_SECONDS;
         if days < 0.0 {
             has_expired = true;
             evidence.push(format!("that of its {port} port expired {:.1} days ago", -days));
@@ -77,24 +91,24 @@ fn certificates(member: &Member<'_>) -> Option<Finding> {
 
     let state = if has_expired { "has expired" } else { "expires soon" };
     let summary = format!("A certificate of {} {state}", member.name);
-    finding(critical_if(has_expired), "certificate", &summary, evidence, &RENEW)
+    problem(critical_if(has_expired), "certificate", &summary, evidence, &[RENEW])
 }
 
 /// Once a certificate has expired, its member gives no report. Only the failed handshake shows the cause.
-fn refused_certificates(cluster: &Cluster<'_>) -> Option<Finding> {
+fn refused_certificates(cluster: &Cluster<'_>) -> Option<Problem> {
     let failures = cluster.reports.iter().map(|report| &report.failure);
     let expired = failures.filter(|text| EXPIRY_ERRORS.iter().any(|error| text.contains(error)));
-    let fix = [RENEW[0], RENEW[1], "# also check the clocks, and the certificate of etcdctl's --cert"];
-    finding(
+    let advice = [RENEW, "Also check the clocks, and the certificate that --cert gives to etcdctl."];
+    problem(
         CRITICAL,
         "certificate",
         "A certificate is refused for its dates",
         BTreeSet::from_iter(expired.cloned()),
-        &fix,
+        &advice,
     )
 }
 
-fn lost_backup(cluster: &Cluster<'_>) -> Option<Finding> {
+fn lost_backup(cluster: &Cluster<'_>) -> Option<Problem> {
     let evidence = cluster.evidence(|member| {
         if member.metrics.count("trilith_backup_orphaned_chains") > 0 {
             return Some("the cluster has started without data that the backup holds".to_owned());
@@ -102,14 +116,14 @@ fn lost_backup(cluster: &Cluster<'_>) -> Option<Finding> {
         let has_gap = member.increase("trilith_backup_gaps_total") > 0;
         has_gap.then(|| format!("has found a gap or an emptied target {}", member.period()))
     });
-    let fix = [
-        "# this is reported for ten minutes; read the log of that member, and see what can be restored:",
-        "etcdutl backup list BACKUP_URL",
+    let advice = [
+        "This is reported for ten minutes. The log of that member says what is missing.",
+        "Delete nothing from the backup. See docs/backup.md, \"When something fails\".",
     ];
-    finding(CRITICAL, "backup-gap", "The history of the backup is interrupted", evidence, &fix)
+    problem(CRITICAL, "backup-gap", "The history of the backup is interrupted", evidence, &advice)
 }
 
-fn failing_backup(cluster: &Cluster<'_>) -> Option<Finding> {
+fn failing_backup(cluster: &Cluster<'_>) -> Option<Problem> {
     let evidence = cluster.evidence(|member| match &member.report.backup {
         Some(backup) => (backup.state == "failing").then(|| backup.detail.clone()),
         None => {
@@ -117,14 +131,11 @@ fn failing_backup(cluster: &Cluster<'_>) -> Option<Finding> {
             (age > BACKUP_AGE_SECONDS_MAX).then(|| format!("{age} s behind"))
         }
     });
-    let fix = [
-        "# repair the target of --trilith-backup-url; on that host, this tries it:",
-        "etcdutl backup list BACKUP_URL",
-    ];
-    finding(WARNING, "backup", "The backup fails or is behind", evidence, &fix)
+    let advice = ["Repair the target of --trilith-backup-url. See docs/backup.md, \"When something fails\"."];
+    problem(WARNING, "backup", "The backup fails or is behind", evidence, &advice)
 }
 
-fn watchers(cluster: &Cluster<'_>) -> Option<Finding> {
+fn watchers(cluster: &Cluster<'_>) -> Option<Problem> {
     let evidence = cluster.evidence(|member| {
         let slow = member.metrics.count("etcd_debugging_mvcc_slow_watcher_total");
         let Some(watcher) = &member.report.watcher else {
@@ -139,7 +150,9 @@ fn watchers(cluster: &Cluster<'_>) -> Option<Finding> {
         (behind >= limit)
             .then(|| format!("a watcher is {behind} revisions behind{}", whose.unwrap_or_default()))
     });
-    let mut fix = vec!["# restart the slow client, or narrow its watch"];
-    fix.extend(cluster.members.iter().any(Member::is_trilith).then_some("etcdctl watchers --cluster"));
-    finding(WARNING, "watchers", "Watchers lag behind", evidence, &fix)
+    let mut advice = vec!["Restart the slow client, or narrow its watch."];
+    if cluster.members.iter().any(Member::is_trilith) {
+        advice.push("The command watchers of etcdctl lists them all.");
+    }
+    problem(WARNING, "watchers", "Watchers lag behind", evidence, &advice)
 }

@@ -2,24 +2,24 @@
 
 use trilith_proto::etcdserverpb::{Member, ResponseHeader, StatusResponse};
 use trilith_proto::trilithpb::member_report::{Progress, Volume};
-use trilith_proto::trilithpb::{Finding, MemberReport, TaskState, Usage, UsageResponse, Watcher};
+use trilith_proto::trilithpb::report::{Absence, KeyHash, LinkFailure};
+use trilith_proto::trilithpb::{Diagnosis, Finding, Report, TaskState, Usage, UsageResponse, Watcher};
 
-use crate::finding::shell_word;
-use crate::{Metrics, diagnose, settings};
+use crate::{Etcdctl, Metrics, judge, settings};
 
 const NOW: i64 = 1_000_000;
 const SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{";
 const PROBES: &str = "etcd_network_peer_round_trip_time_seconds_bucket{To=\"1\",";
 
 /// Three members of etcd, which the first one leads.
-fn healthy() -> Vec<MemberReport> {
+fn healthy() -> Vec<Report> {
     let listed = |id| Member {
         id,
         name: format!("m{id}"),
         client_ur_ls: vec![format!("http://m{id}:2379")],
         ..Member::default()
     };
-    let report = |id| MemberReport {
+    let report = |id| Report {
         id,
         unix_seconds: NOW,
         status: Some(StatusResponse {
@@ -34,16 +34,48 @@ fn healthy() -> Vec<MemberReport> {
         members: (1..=3).map(listed).collect(),
         metrics: "process_start_time_seconds 990000\netcd_debugging_mvcc_compact_revision 0\n".to_owned(),
         settings: settings::from_command_line(&["--listen-client-urls=x"]),
-        ..MemberReport::default()
+        key_hash: Some(KeyHash {
+            known_revision: 50,
+            read_revision: 50,
+            revision: 50,
+            hash: 7,
+            ..KeyHash::default()
+        }),
+        ..Report::default()
     };
     (1..=3).map(report).collect()
 }
 
-fn status(report: &mut MemberReport) -> &mut StatusResponse {
+/// The same members with Trilith, whose logs end with entry 5000 of term 2.
+fn healthy_trilith() -> Vec<Report> {
+    let mut reports = healthy();
+    for report in &mut reports {
+        report.key_hash = None;
+        add(report, "trilith_disk_full 0");
+        set_log_end(report, 2, 5000);
+    }
+    reports
+}
+
+fn set_log_end(report: &mut Report, term: u64, index: u64) {
+    add(report, &format!("trilith_log_last_term {term}\ntrilith_log_last_index {index}"));
+}
+
+fn diagnose(reports: &[Report]) -> Diagnosis {
+    judge(reports, &Etcdctl::default())
+}
+
+/// The lines of all fixes that a shell would run.
+fn commands(diagnosis: &Diagnosis) -> Vec<&str> {
+    let lines = diagnosis.findings.iter().chain(&diagnosis.notes).flat_map(|finding| &finding.fix);
+    lines.map(String::as_str).filter(|line| !line.starts_with("# ")).collect()
+}
+
+fn status(report: &mut Report) -> &mut StatusResponse {
     report.status.as_mut().unwrap()
 }
 
-fn add(report: &mut MemberReport, lines: &str) {
+fn add(report: &mut Report, lines: &str) {
     report.metrics.insert_str(0, &Metrics(&format!("{lines}\n")).excerpt());
 }
 
@@ -59,14 +91,15 @@ fn assert_found(findings: &[Finding], expected: &str, part: &str) {
     assert!(format!("{findings:?}").contains(part), "{findings:?}");
 }
 
-/// Changes the third member's report, and expects these findings, with `part` in their text.
+/// Changes the third member's report, and expects these findings, with `part` in their text and without a command.
 #[track_caller]
-fn stage(expected: &str, part: &str, change: impl FnOnce(&mut MemberReport)) {
+fn stage(expected: &str, part: &str, change: impl FnOnce(&mut Report)) {
     let mut reports = healthy();
     change(&mut reports[2]);
-    let findings = diagnose(&reports).findings;
-    assert_found(&findings, expected, part);
-    assert!(findings.iter().all(|finding| !finding.fix.is_empty()));
+    let diagnosis = diagnose(&reports);
+    assert_found(&diagnosis.findings, expected, part);
+    assert!(diagnosis.findings.iter().all(|finding| !finding.fix.is_empty()));
+    assert_eq!(commands(&diagnosis), [""; 0]);
 }
 
 #[test]
@@ -82,33 +115,187 @@ fn members_that_are_missing_or_behind() {
     stage("", "", |_| {});
     stage("warning member-down", "2 of 3 voters", |m| m.status = None);
     stage("", "", |m| (m.status, m.running) = (None, true));
-    stage("critical cut-off", "m3: has no leader", |m| status(m).leader = 0);
+    stage("critical cut-off", "m3: it has no leader", |m| status(m).leader = 0);
     stage("warning link-down", "to m2", |m| add(m, "etcd_network_active_peers{Local=\"3\",Remote=\"2\"} 0"));
+    stage("warning link-down", "to m2: bad certificate", |m| {
+        add(m, "etcd_network_active_peers{Local=\"3\",Remote=\"2\"} 0");
+        m.link_failures.push(LinkFailure { id: 2, error: "bad certificate".to_owned() });
+    });
+    stage("warning not-serving", "m3: it is slow", |m| m.refusal = "it is slow".to_owned());
     stage("warning lag", "m3: 4000 entries", |m| status(m).raft_applied_index = 1000);
     stage("warning incomplete", "denied", |m| m.failure = "denied".to_owned());
     assert_found(&diagnose(&healthy()[..1]).findings, "critical quorum", "1 of 3 voters");
-    assert_found(&diagnose(&[MemberReport::default()]).findings, "critical endpoint", "");
+    assert_found(&diagnose(&[Report::default()]).findings, "critical endpoint", "");
 }
 
 #[test]
 fn a_learner_without_a_member_list_is_no_healthy_cluster() {
-    let mut learner = MemberReport { members: Vec::new(), ..healthy().remove(2) };
+    let mut learner = Report { members: Vec::new(), ..healthy().remove(2) };
     status(&mut learner).is_learner = true;
     let diagnosis = diagnose(&[learner]);
-    assert_found(&diagnosis.findings, "warning incomplete", "ask a voter");
+    assert_found(&diagnosis.findings, "warning incomplete", "URL of a voter");
     assert_found(&diagnosis.notes[1..], "note migration-blocked", "unknown");
 }
 
 #[test]
-fn a_compacted_store_is_not_compacted_again() {
+fn a_cluster_in_which_no_member_reads_is_critical() {
     let mut reports = healthy();
+    reports.iter_mut().for_each(|report| report.refusal = "timed out".to_owned());
+    assert_found(&diagnose(&reports).findings, "critical not-serving", "m1: timed out");
+}
+
+#[test]
+fn a_members_own_response_outweighs_a_silent_port() {
+    let mut reports = healthy();
+    let attempt = |absence: Absence, failure: &str| Report {
+        id: 3,
+        absence: absence.into(),
+        failure: failure.to_owned(),
+        ..Report::default()
+    };
+    reports[2] = attempt(Absence::Refused, "another incarnation");
+    reports.push(Report { running: true, ..attempt(Absence::Unresponsive, "no response") });
+
+    let findings = diagnose(&reports).findings;
+    assert_eq!(findings[0].summary, "Member m3 runs, but is refused");
+    assert_eq!(findings[0].evidence[0], "another incarnation");
+}
+
+/// Keeps the first two members of five, which have no leader.
+fn survivors(mut reports: Vec<Report>) -> Vec<Report> {
+    reports.truncate(2);
     for report in &mut reports {
-        add(report, "etcd_debugging_mvcc_compact_revision 50");
+        status(report).leader = 0;
+        report.members.extend([4, 5].map(|id| Member { id, ..Member::default() }));
+    }
+    reports
+}
+
+/// The member that the advice would start with `--force-new-cluster`.
+fn chosen_survivor(reports: &[Report]) -> Option<String> {
+    let quorum = diagnose(reports).findings.into_iter().find(|finding| finding.check == "quorum").unwrap();
+    let line = quorum.fix.iter().find(|line| line.contains("--force-new-cluster"))?;
+    Some(line.split_once("and start ")?.1.split_once(' ')?.0.to_owned())
+}
+
+#[test]
+fn the_survivor_has_the_latest_log() {
+    for (term, index, expected) in [(2, 5001, "m1"), (2, 4999, "m2"), (3, 4999, "m1"), (1, 5001, "m2")] {
+        let mut reports = survivors(healthy_trilith());
+        set_log_end(&mut reports[0], term, index);
+        assert_eq!(chosen_survivor(&reports).as_deref(), Some(expected), "term {term}, index {index}");
+    }
+
+    let mut reports = survivors(healthy());
+    status(&mut reports[0]).raft_index += 1;
+    assert_eq!(chosen_survivor(&reports).as_deref(), Some("m1"));
+    status(&mut reports[0]).is_learner = true;
+    assert_eq!(chosen_survivor(&reports), None, "etcd cannot continue as a learner");
+}
+
+#[test]
+fn no_survivor_is_named_without_evidence() {
+    let mut mixed = survivors(healthy_trilith());
+    mixed[0] = survivors(healthy()).remove(0);
+    assert_eq!(chosen_survivor(&mixed), None);
+
+    let unexamined = Report { id: 2, running: true, ..Report::default() };
+    let refused = Report { id: 2, absence: Absence::Refused.into(), ..Report::default() };
+    for other in [unexamined, refused] {
+        let mut reports = survivors(healthy_trilith());
+        reports[1] = other;
+        assert_eq!(chosen_survivor(&reports), None);
+    }
+
+    let mut electing = healthy_trilith();
+    electing.iter_mut().for_each(|report| status(report).leader = 0);
+    assert_eq!(chosen_survivor(&electing), None);
+}
+
+#[test]
+fn members_of_etcd_with_different_keys() {
+    let change = |report: &mut Report, change: fn(&mut KeyHash)| change(report.key_hash.as_mut().unwrap());
+    stage("critical diverged", "m3: hash 8 at revision 50", |m| change(m, |hash| hash.hash = 8));
+    stage("critical diverged", "m3: serves revision 49", |m| change(m, |hash| hash.read_revision = 49));
+
+    let mut reports = healthy();
+    change(&mut reports[2], |hash| {
+        hash.hash = 8;
+        hash.compact_revision = 40;
+    });
+    let diagnosis = diagnose(&reports);
+    assert_found(&diagnosis.findings, "", "");
+    assert_found(&diagnosis.notes[1..], "note migration-blocked", "different revisions");
+}
+
+/// Trilith at its quota of 1,000 bytes, with one key.
+fn full(live_bytes: u64, history_bytes: u64) -> Vec<Report> {
+    let mut reports = healthy_trilith();
+    for report in &mut reports {
+        status(report).db_size_in_use = 1000;
         status(report).errors.push("memberID:2 alarm:NOSPACE".to_owned());
     }
-    let findings = diagnose(&reports).findings;
-    assert_found(&findings, "critical quota", "raised for m2");
-    assert_eq!(findings[0].fix[1..], ["etcdctl defrag --cluster", "etcdctl alarm disarm"]);
+    let total = Some(Usage { keys: 1, live_bytes, history_bytes, ..Usage::default() });
+    reports[0].usage = Some(UsageResponse { total, ..UsageResponse::default() });
+    reports
+}
+
+#[test]
+fn a_compaction_is_offered_only_if_it_makes_room() {
+    let compact = "etcdctl compact --physical 50 --command-timeout=30m && etcdctl alarm disarm";
+    assert_eq!(commands(&diagnose(&full(500, 500))), [compact]);
+    assert_eq!(commands(&diagnose(&full(600, 400))), [""; 0]);
+    assert_found(&diagnose(&full(990, 10)).findings, "critical quota", "Live keys take the space");
+
+    let obstacles: [fn(&mut Report); 5] = [
+        |report| add(report, "etcd_debugging_mvcc_compact_revision 50"),
+        |report| report.usage = None,
+        |report| report.restricted = true,
+        |report| status(report).errors.push("memberID:3 alarm:CORRUPT".to_owned()),
+        |report| status(report).header.as_mut().unwrap().cluster_id = 8,
+    ];
+    for (number, obstacle) in obstacles.into_iter().enumerate() {
+        let mut reports = full(10, 990);
+        obstacle(&mut reports[0]);
+        assert_eq!(commands(&diagnose(&reports)), [""; 0], "obstacle {number}");
+    }
+}
+
+#[test]
+fn a_command_runs_etcdctl_as_the_user_does() {
+    let words = ["./my ctl", "--cert=user's", "--endpoints=a:1,b:2"].map(str::to_owned).into();
+    let etcdctl = Etcdctl { words, has_timeout_variable: true, omits_secret: false };
+    let program = r"'./my ctl' '--cert=user'\''s' --endpoints=a:1,b:2";
+    let expected = format!("{program} compact --physical 50 && {program} alarm disarm");
+    assert_eq!(commands(&judge(&full(10, 990), &etcdctl)), [expected]);
+}
+
+#[test]
+fn a_setting_is_advised_only_if_it_takes_nothing_away() {
+    stage("warning settings", "with --quota-backend-bytes=2000", |m| status(m).db_size_quota = 2000);
+    stage("warning settings", "with --quota-backend-bytes=1000", |m| status(m).db_size_quota = 900);
+    stage("warning settings", "with --quota-backend-bytes=-1", |m| status(m).db_size_quota = -1);
+
+    for argument in ["--client-cert-auth", "--auto-compaction-retention=2", "--election-timeout=5000"] {
+        let mut reports = healthy();
+        reports[2].settings = settings::from_command_line(&[argument]);
+        let findings = diagnose(&reports).findings;
+        assert_found(&findings, "warning settings", "");
+        assert!(findings[0].fix.iter().all(|line| !line.contains(" --")), "{findings:?}");
+    }
+}
+
+#[test]
+fn dangerous_flags() {
+    for (expected, argument) in [
+        ("critical dangerous-flag", "--force-new-cluster"),
+        ("", "--force-new-cluster=0"),
+        ("warning dangerous-flag", "-unsafe-no-fsync=T"),
+        ("warning dangerous-flag", "--strict-reconfig-check=false"),
+        ("", "--strict-reconfig-check"),
+    ] {
+        stage(expected, "", |m| m.settings = settings::from_command_line(&[argument]));
+    }
 }
 
 #[test]
@@ -126,7 +313,6 @@ fn members_that_disagree() {
     stage("critical member-list", "(learner)", |m| m.members[1].is_learner = true);
     stage("critical cluster-id", "m3: cluster 8", |m| status(m).header.as_mut().unwrap().cluster_id = 8);
     stage("warning versions", "m3: Trilith 1.2.3", |m| add(m, "trilith_build_info{release=\"1.2.3\"} 1"));
-    stage("warning settings", "--quota-backend-bytes=1000", |m| status(m).db_size_quota = -1);
     for (expected, part, arguments) in [
         ("warning settings", "--max-txn-ops=128", &["-max-txn-ops", "9"][..]),
         ("warning settings", "set ETCD_MAX_TXN_OPS", &["--max-txn-ops=9"]),
@@ -161,10 +347,13 @@ fn disks_and_links_are_judged_against_the_timeouts() {
 
 #[test]
 fn space_that_runs_out() {
-    stage("warning quota", "m3: 90 %", |m| status(m).db_size = 900);
-    stage("critical quota", "alarm disarm", |m| status(m).errors.push("memberID:3 alarm:NOSPACE".to_owned()));
+    stage("warning quota", "m3: 90 %", |m| {
+        add(m, "etcd_debugging_mvcc_keys_total 50");
+        status(m).db_size = 900;
+        status(m).db_size_in_use = 900;
+    });
     stage("critical disk-space, warning versions", "refuses", |m| add(m, "trilith_disk_full 1"));
-    stage("warning disk-space", "df -h /log", |m| {
+    stage("warning disk-space", "directory /log", |m| {
         m.volumes.push(Volume { path: "/log".to_owned(), nearly_full: true, ..Volume::default() });
     });
     for (expected, last) in [("warning compaction", 0), ("", NOW - 300)] {
@@ -193,7 +382,7 @@ fn troubles_of_one_member() {
     stage("", "", |m| add(m, &expiry(15)));
     stage("warning certificate", "peer port expires in 3.0 days", |m| add(m, &expiry(3)));
     stage("critical certificate", "1.0 days ago", |m| add(m, &expiry(-1)));
-    stage("critical certificate, warning member-down", "certs renew", |m| {
+    stage("critical certificate, warning member-down", "the clocks", |m| {
         (m.status, m.failure) = (None, "x509: certificate has expired or is not yet valid".to_owned());
     });
     stage("critical corruption", "for m2", |m| status(m).errors.push("memberID:2 alarm:CORRUPT".to_owned()));
@@ -210,7 +399,7 @@ fn troubles_of_one_member() {
 #[test]
 fn notes_describe_both_directions_of_a_migration() {
     let mut reports = healthy();
-    assert_found(&diagnose(&reports).notes[1..], "note migration-ready", "snapshot save");
+    assert_found(&diagnose(&reports).notes[1..], "note migration-ready", "Save a snapshot");
     assert_found(&diagnose(&reports[..2]).notes[1..], "note migration-blocked", "m3 does not answer");
     status(&mut reports[0]).version = "3.3.9".to_owned();
     assert_found(&diagnose(&reports).notes[1..], "note migration-blocked", "runs etcd 3.3.9");
@@ -220,8 +409,6 @@ fn notes_describe_both_directions_of_a_migration() {
         add(report, "trilith_etcd_db_size_bytes 2000");
     }
     assert_found(&diagnose(&reports).notes, "note way-back", "--quota-backend-bytes=5000");
-    reports[1].volumes.push(Volume { content: "log".to_owned(), ..Volume::default() });
-    assert_found(&diagnose(&reports).notes, "note way-back", "--wal-dir");
 }
 
 #[test]
@@ -230,14 +417,14 @@ fn text_from_outside_stays_text() {
     reports.pop();
     for report in &mut reports {
         report.members[2].name = "a\x1b[2J\n\u{202e}".to_owned();
-        report.members[2].peer_ur_ls = vec!["$(b) '".to_owned()];
     }
     let diagnosis = diagnose(&reports);
     assert_eq!(diagnosis.members[0].name, r"a\x1b[2J\n\u202e");
     assert_eq!(diagnosis.findings[0].summary, r"Member a\x1b[2J\n\u202e does not answer");
-    assert_eq!(
-        diagnosis.findings[0].fix[1],
-        r"etcdctl member replace 3 --peer-urls=$'\x24\x28b\x29\x20\x27'"
-    );
-    assert_eq!(shell_word(b""), "$''");
+    assert_eq!(commands(&diagnosis), [""; 0]);
+
+    let mut reports = survivors(healthy_trilith());
+    set_log_end(&mut reports[1], 2, 5001);
+    reports.iter_mut().for_each(|report| report.members[1].name = "$(a)\nb".to_owned());
+    assert_eq!(chosen_survivor(&reports).as_deref(), Some(r"'$(a)\nb'"));
 }

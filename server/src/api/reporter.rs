@@ -5,6 +5,7 @@ use std::path::{PathBuf, absolute};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::join;
 use tokio::sync::Semaphore;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use trilith_doctor::{Metrics, settings};
@@ -13,7 +14,7 @@ use trilith_member::core::Handle;
 use trilith_member::service::report::report;
 use trilith_process::runtime::Tokio;
 use trilith_proto::trilithpb::member_report::{Setting, Volume};
-use trilith_proto::trilithpb::{LoggedError, MemberReport};
+use trilith_proto::trilithpb::{LoggedError, Report};
 use trilith_rpc::blocking;
 use trilith_telemetry::recent::ERRORS;
 
@@ -26,6 +27,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(120);
 const SAMPLES: usize = 5;
 /// A report goes out without metrics and volumes after this time, since both may wait for a disk.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The member that asks waits a second longer for the report.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct Reporter {
@@ -43,10 +46,11 @@ impl Reporter {
     pub(crate) fn new(config: &Config, core: Handle, site: MemberSite) -> Reporter {
         let log = config.member.wal_dir.clone().map(|dir| ("log", dir));
         let flags = settings::SHARED.iter().map(|(flag, _)| *flag).chain([settings::BACKUP_URL]);
+        let shared = flags.filter_map(|flag| setting(config, flag));
         Reporter {
             core,
             site,
-            settings: flags.filter_map(|flag| setting(config, flag)).collect(),
+            settings: shared.chain(dangerous_settings(config)).collect(),
             directories: [("data", config.member.data_dir.clone())].into_iter().chain(log).collect(),
             samples: Mutex::new(vec![String::new(); SAMPLES].into()),
             measuring: Arc::new(Semaphore::new(1)),
@@ -69,13 +73,14 @@ impl Reporter {
     }
 
     /// The whole report, with the parts that only root may see.
-    pub(crate) async fn report(self: Arc<Self>) -> MemberReport {
-        let measured = self.measure().await;
-        let mut own = report(&self.core).unwrap_or_else(|status| MemberReport {
+    pub(crate) async fn report(self: Arc<Self>) -> Report {
+        let (measured, served) = join(self.measure(), self.check_serving()).await;
+        let mut own = report(&self.core).map(Report::from).unwrap_or_else(|status| Report {
             id: self.core.status().member_id,
             failure: status.message.into_owned(),
-            ..MemberReport::default()
+            ..Report::default()
         });
+        own.refusal = served.err().unwrap_or_default();
         match measured {
             Ok(measured) => (own.metrics, own.volumes) = measured,
             Err(failure) => own.failure = failure,
@@ -84,7 +89,27 @@ impl Reporter {
         let errors =
             ERRORS.list().into_iter().map(|(unix_millis, message)| LoggedError { unix_millis, message });
         let earlier_metrics = self.samples()[0].clone();
-        MemberReport { errors: errors.collect(), earlier_metrics, settings: self.settings.clone(), ..own }
+        Report { errors: errors.collect(), earlier_metrics, settings: self.settings.clone(), ..own }
+    }
+
+    /// Tries what a client's linearizable read needs. The error is the reason why that would fail.
+    async fn check_serving(&self) -> Result<(), String> {
+        if let Some(reason) = self.site.stall_reason() {
+            return Err(format!("it sends its clients to the others: {reason}"));
+        }
+
+        let has_leader = self.core.status().leader != 0;
+        match (self.core.is_ready(), has_leader) {
+            (false, false) => {
+                Err("it has started, and waits for a quorum before it takes clients".to_owned())
+            }
+            (false, true) => Err("it has started, and takes clients once it has caught up".to_owned()),
+            (true, false) => Err("it has no leader".to_owned()),
+            (true, true) => match timeout(READ_TIMEOUT, self.core.read_point_of_core()).await {
+                Ok(read) => read.map_err(|status| format!("a linearizable read fails: {}", status.message)),
+                Err(_) => Err(format!("a linearizable read takes more than {} s", READ_TIMEOUT.as_secs())),
+            },
+        }
     }
 
     async fn measure(&self) -> Result<(String, Vec<Volume>), String> {
@@ -117,6 +142,15 @@ fn volume((content, dir): &(&str, PathBuf)) -> Option<Volume> {
         free_bytes,
         nearly_full: disk_space::is_nearly_full(free_bytes, total, false),
     })
+}
+
+fn dangerous_settings(config: &Config) -> impl Iterator<Item = Setting> {
+    let switches = [
+        (settings::FORCE_NEW_CLUSTER, config.member.force_new_cluster),
+        (settings::NO_FSYNC, !config.member.fsync),
+        (settings::STRICT_RECONFIG_CHECK, config.member.strict_reconfig_check),
+    ];
+    switches.into_iter().filter_map(|(flag, value)| settings::if_dangerous(flag, value))
 }
 
 /// A value as its flag takes it. The log line of the start spells some of them differently.

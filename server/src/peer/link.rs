@@ -252,6 +252,8 @@ pub(super) struct Peer {
     pub(super) id: u64,
     urls: Mutex<Urls>,
     active_since: Mutex<Option<Instant>>,
+    /// Why the peer is inactive.
+    last_failure: Mutex<Option<String>>,
     /// When the peer last sent a raft message in a request of its own, instead of on a stream.
     last_post: Mutex<Option<Instant>>,
     /// The queue of each stream that the peer has open, indexed by [`Kind`].
@@ -272,6 +274,7 @@ impl Peer {
             id,
             urls: Mutex::new(Urls { all: urls, picked: 0 }),
             active_since: Mutex::default(),
+            last_failure: Mutex::default(),
             last_post: Mutex::default(),
             streams: Mutex::default(),
             store_sender: Mutex::default(),
@@ -305,6 +308,11 @@ impl Peer {
         *locked(&self.active_since)
     }
 
+    /// The latest error of an inactive peer.
+    pub(super) fn last_failure(&self) -> Option<String> {
+        locked(&self.last_failure).clone()
+    }
+
     pub(super) fn record_post(&self) {
         *locked(&self.last_post) = Some(Instant::now());
     }
@@ -318,6 +326,7 @@ impl Peer {
         let mut since = locked(&self.active_since);
         if since.is_none() {
             *since = Some(Instant::now());
+            *locked(&self.last_failure) = None;
             self.metrics.active.set(1);
             log::info!("peer-id" = format!("{:x}", self.id).as_str(); "peer became active");
         }
@@ -327,6 +336,7 @@ impl Peer {
     pub(super) fn deactivate(&self, action: &str, source: &str, error: &dyn std::fmt::Display) {
         let id = format!("{:x}", self.id);
         let text = format!("failed to {action} {id} on {source} ({error})");
+        *locked(&self.last_failure) = Some(error.to_string());
         if locked(&self.active_since).take().is_some() {
             self.metrics.active.set(0);
             self.metrics.disconnected.inc();

@@ -44,7 +44,6 @@ mod lease_calls;
 mod lease_queue;
 mod link;
 mod local;
-mod no_data;
 mod pipeline;
 mod port;
 mod probe;
@@ -62,6 +61,7 @@ mod transfer;
 mod transport;
 mod trial;
 pub mod versions;
+mod waiting;
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -88,6 +88,7 @@ pub use port::Listener;
 pub(crate) use repair::StartupRepairClient;
 pub use transport::Transport;
 pub use trilith_net::http::client::RequestError as PeerError;
+pub(crate) use waiting::REPAIRING;
 
 /// The id and addresses of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use trilith_net::http::half_close::{HalfClosable, HalfClose};
@@ -36,6 +36,8 @@ pub struct Listener {
     pub(super) bound: Vec<(socket::Listener, Option<Acceptor>)>,
     /// Signals each raft request that arrives while the member has no data.
     pub(super) dialed: Arc<Notify>,
+    /// What the member waits for before it opens.
+    pub(super) wait_reason: watch::Sender<String>,
 }
 
 impl Listener {
@@ -56,7 +58,8 @@ impl Listener {
             };
             Ok((socket::Listener::bind(url, reuse_port)?, acceptor))
         });
-        Ok(Listener { bound: bound.collect::<io::Result<_>>()?, dialed: Arc::default() })
+        let bound = bound.collect::<io::Result<_>>()?;
+        Ok(Listener { bound, dialed: Arc::default(), wait_reason: watch::Sender::default() })
     }
 
     /// The bound TCP addresses, with the port that the system chose for port 0.

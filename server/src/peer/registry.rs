@@ -6,11 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
+use trilith_proto::trilithpb::Report;
 use trilith_rpc::url::Url;
 
 use super::codec::Kind;
 use super::link::{Link, Peer};
-use super::{Remote, dial, pipeline, probe, report};
+use super::{BoxFuture, Remote, dial, pipeline, probe};
+
+/// Makes this member's report for a diagnosis.
+pub(super) type ReportSource = Box<dyn Fn() -> BoxFuture<Report> + Send + Sync>;
 
 /// Limits the unknown senders that are registered as remotes.
 const SENDERS_MAX: usize = 64;
@@ -45,7 +49,7 @@ pub(super) struct Registry {
     pub(super) runtime: Handle,
     /// Whether this member cannot make progress.
     pub(super) is_stalled: AtomicBool,
-    pub(super) report_source: OnceLock<report::Source>,
+    pub(super) report_source: OnceLock<ReportSource>,
     members: Mutex<Members>,
 }
 

@@ -334,7 +334,7 @@ async fn own_progress(registry: &Registry, request: &Request<Incoming>) -> Outco
 /// Answers a member that diagnoses the cluster. A Trilith extension.
 async fn member_report(registry: &Registry, request: &Request<Incoming>) -> Outcome {
     check_member(registry, request)?;
-    report::respond(registry.report_source.get()).await
+    report::respond(registry).await
 }
 
 /// Answers a running member that repairs damaged pages of its store. A Trilith extension.

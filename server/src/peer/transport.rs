@@ -15,13 +15,13 @@ use trilith_member::maintenance::RepairCall;
 use trilith_membership::poll;
 use trilith_proto::leasepb::LeaseInternalResponse;
 use trilith_proto::raftpb::{Message, MessageType};
-use trilith_proto::trilithpb::MemberReport;
+use trilith_proto::trilithpb::Report;
 use trilith_state::apply::members::Member;
 
 use super::lease_calls::Forwarder;
 use super::link::Link;
 use super::progress::{self, PeerHealth};
-use super::registry::Registry;
+use super::registry::{Registry, ReportSource};
 use super::report;
 use super::resign::resign;
 use super::versions::Versions;
@@ -310,16 +310,17 @@ impl Transport {
     }
 
     /// Lets peers fetch this member's report. Only the first call has an effect.
-    pub(crate) fn serve_reports(&self, source: report::Source) {
+    pub(crate) fn serve_reports(&self, source: ReportSource) {
         self.0.report_source.get_or_init(|| source);
     }
 
+    /// The report that peers would get from this member. None before [`Transport::serve_reports`].
+    pub(crate) async fn own_report(&self) -> Option<Report> {
+        report::own(&self.0).await
+    }
+
     /// Fetches the report of the member at these peer URLs.
-    pub(crate) async fn report_of(
-        &self,
-        urls: &[String],
-        limit: Duration,
-    ) -> Result<MemberReport, PeerError> {
+    pub(crate) async fn report_of(&self, urls: &[String], limit: Duration) -> Result<Report, PeerError> {
         report::fetch(&self.0.link, urls, limit).await
     }
 

@@ -44,7 +44,7 @@ pub(super) fn listing(flags: &FlagSet, prefix: &str) -> Vec<(String, String)> {
     all
 }
 
-fn variable(prefix: &str, name: &str) -> String {
+pub(super) fn variable(prefix: &str, name: &str) -> String {
     format!("{prefix}_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 

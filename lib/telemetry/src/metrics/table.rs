@@ -38,6 +38,8 @@ trilith_disk_sync_seconds\thistogram\t\t\tlatency of this member's log syncs, in
 trilith_damaged_files_total\tcounter\t\t\tdamaged segments of the log, and files too damaged for a start
 trilith_etcd_db_size_bytes\tgauge\t\t\tupper bound for the size of a snapshot, and of the data in an etcd that gets it
 trilith_failures_tolerated\tgauge\t\t\thow many more voters may fail, as this member sees it; negative without a quorum
+trilith_log_last_index\tgauge\t\t\tindex of the last entry in this member's log, which may be uncommitted
+trilith_log_last_term\tgauge\t\t\traft term of the last entry in this member's log
 trilith_repaired_pages_total\tcounter\t\t\tdamaged pages of the database file that were rebuilt
 trilith_repaired_stores_total\tcounter\t\t\tdamaged database files that a snapshot from the leader replaced
 trilith_store_damaged\tgauge\t\t\tthe database file has damage that is not repaired and verified yet: 1/0

@@ -67,6 +67,8 @@ fn add_member(page: &mut Page, core: &Handle) {
     page.label("etcd_server_version", ETCD_VERSION.to_owned());
     page.one("etcd_server_proposals_committed_total", status.commit as f64);
     page.one("etcd_server_proposals_applied_total", status.applied as f64);
+    page.one("trilith_log_last_index", status.last_index as f64);
+    page.one("trilith_log_last_term", core.last_term() as f64);
     page.one("etcd_server_quota_backend_bytes", core.quota().bytes() as f64);
     page.one("etcd_mvcc_db_total_size_in_bytes", status.db_size as f64);
     page.one("etcd_mvcc_db_total_size_in_use_in_bytes", status.db_size_in_use as f64);

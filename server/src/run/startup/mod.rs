@@ -91,13 +91,15 @@ pub(super) async fn open(
                 return Err(error.with_advice().into());
             }
             (Local::Damaged { error, .. }, Some(plan)) if case == Case::EarlyRefill => {
-                let repair = repair::run(plan, &error, &config.member, dialer, REFILL_ELECTION_TIMEOUTS);
+                let repair =
+                    repair::run(plan, &error, &config.member, dialer, listener, REFILL_ELECTION_TIMEOUTS);
                 let advice = "the leader counts on this member's lost entries, and no peer can repair it. The next \
                               leader refills it; if this repeats, run 'etcdctl move-leader'";
                 Box::pin(repair).await.map_err(|_| restart_empty(config, advice.to_owned()))?;
             }
             (Local::Damaged { error, .. }, Some(plan)) => {
-                Box::pin(repair::run(plan, &error, &config.member, dialer, WAIT_ELECTION_TIMEOUTS)).await?;
+                Box::pin(repair::run(plan, &error, &config.member, dialer, listener, WAIT_ELECTION_TIMEOUTS))
+                    .await?;
             }
             _ => decision::record_lost_log(&config.member).map_err(|lost| lost.to_string())?,
         }
@@ -228,7 +230,10 @@ impl<'a> Startup<'a> {
 
             match outcome {
                 Ok(next) => return Ok((case, next)),
-                Err(Obstacle::Temporary(reason)) => retry.pause(reason).await,
+                Err(Obstacle::Temporary(reason)) => {
+                    self.listener.set_wait_reason(&reason);
+                    retry.pause(reason).await;
+                }
                 Err(Obstacle::Final(reason)) => {
                     return Err(Failure { is_removed: case == Case::RemovedFounder, ..reason.into() });
                 }

@@ -8,7 +8,7 @@ use trilith_member::repair::StartupRepair;
 use trilith_net::tls::Connector;
 use trilith_wal::Wal;
 
-use crate::peer::StartupRepairClient;
+use crate::peer::{Listener, StartupRepairClient};
 
 /// How long a damaged member tries. The peers may be starting too, or electing a leader.
 pub(super) const WAIT_ELECTION_TIMEOUTS: u32 = 30;
@@ -17,10 +17,26 @@ pub(super) const REFILL_ELECTION_TIMEOUTS: u32 = 3;
 
 /// `damage` is the error that has kept the files from opening. No attempt begins after `election_timeouts`.
 pub(super) async fn run(
+    repair: StartupRepair,
+    damage: &Fatal,
+    config: &Config,
+    dialer: &Connector,
+    listener: &Listener,
+    election_timeouts: u32,
+) -> Result<(), String> {
+    listener.set_wait_reason(&format!("it repairs its data directory from a peer: {damage}"));
+    tokio::select! {
+        outcome = Box::pin(attempts(repair, damage, config, dialer, listener, election_timeouts)) => outcome,
+        never = listener.report_repair() => match never {},
+    }
+}
+
+async fn attempts(
     mut repair: StartupRepair,
     damage: &Fatal,
     config: &Config,
     dialer: &Connector,
+    listener: &Listener,
     election_timeouts: u32,
 ) -> Result<(), String> {
     repair.announce(damage);
@@ -46,6 +62,9 @@ pub(super) async fn run(
             return Err(error);
         }
         log::warn!(error = reasons.as_str(); "no peer can repair the data directory yet; retrying");
+        listener.set_wait_reason(&format!(
+            "no peer can repair its data directory: {reasons}. The damage: {damage}"
+        ));
         sleep(config.election).await;
     }
 

@@ -1,4 +1,4 @@
-//! Decides which addresses to ask. There are at most three rounds, and each asks its addresses at once.
+//! Decides which addresses to ask. There are at most four rounds, and each asks its addresses at once.
 //!
 //! Credentials go to an advertised client URL only if no endpoint had that member's report, and never in plain text
 //! unless an endpoint gets them that way.
@@ -6,9 +6,10 @@
 use futures_util::future::{join_all, try_join_all};
 use trilith_doctor::Metrics;
 use trilith_proto::etcdserverpb::Member;
-use trilith_proto::trilithpb::MemberReport;
+use trilith_proto::trilithpb::Report;
 
-use super::endpoint::{AskError, ask};
+use super::endpoint::{AskError, Silence, ask};
+use super::key_hash;
 use crate::client::Config;
 use crate::exit::Failure;
 use crate::login::Login;
@@ -19,12 +20,12 @@ struct Attempt {
     config: Config,
     /// The member that advertises it; None for one of `--endpoints`.
     member: Option<u64>,
-    outcome: Result<Vec<MemberReport>, String>,
+    outcome: Result<Vec<Report>, Silence>,
 }
 
 /// # Errors
 /// Code 2: an endpoint refused the login.
-pub(super) async fn reports(config: &Config) -> Result<Vec<MemberReport>, Failure> {
+pub(super) async fn reports(config: &Config) -> Result<Vec<Report>, Failure> {
     let given = config.endpoints.iter().map(|endpoint| attempt(config.only(endpoint), None));
     let mut attempts = try_join_all(given).await?;
 
@@ -50,19 +51,43 @@ pub(super) async fn reports(config: &Config) -> Result<Vec<MemberReport>, Failur
         .await;
     }
 
+    add_key_hashes(&mut attempts).await;
+
     let failures = attempts.iter().flat_map(|attempt| failure_reports(attempt, &attempts, &members));
     Ok(received(&attempts).cloned().chain(failures).collect())
+}
+
+/// If a voter runs etcd, asks each voter that has answered at its own address for a read and a hash.
+async fn add_key_hashes(attempts: &mut [Attempt]) {
+    let headers = received(attempts).filter_map(|report| report.status.as_ref()?.header);
+    let known_revision = headers.map(|header| header.revision).max().unwrap_or(0);
+
+    let mut voters: Vec<(&mut Report, &Config)> = Vec::new();
+    for Attempt { config, outcome, .. } in attempts {
+        let Ok([report, ..]) = outcome.as_deref_mut() else { continue };
+        // The others would fail, and their reports already say why.
+        let can_read = report.status.as_ref().is_some_and(|status| status.leader != 0 && !status.is_learner);
+        if can_read && report.failure.is_empty() && voters.iter().all(|(other, _)| other.id != report.id) {
+            voters.push((report, config));
+        }
+    }
+
+    if voters.iter().any(|(report, _)| !trilith_doctor::is_of_trilith(report)) {
+        let hashes = voters.into_iter().map(|(report, config)| key_hash::add(report, config, known_revision));
+        join_all(hashes.map(Box::pin)).await;
+    }
 }
 
 async fn attempt(config: Config, member: Option<u64>) -> Result<Attempt, Failure> {
     let outcome = match Box::pin(ask(&config)).await {
         // Many members advertise localhost.
         Ok(reports) if member.is_some_and(|id| reports.iter().all(|report| report.id != id)) => {
-            Err("a member advertises this URL, but another one answers there".to_owned())
+            Err(Silence::down("a member advertises this URL, but another one answers there".to_owned()))
         }
         Ok(reports) => Ok(reports),
         Err(AskError::Login(failure)) if member.is_none() => return Err(failure),
-        Err(AskError::Login(Failure { text, .. }) | AskError::Silent(text)) => Err(text),
+        Err(AskError::Login(failure)) => Err(Silence::down(failure.text)),
+        Err(AskError::Silent(silence)) => Err(silence),
     };
     Ok(Attempt { config, member, outcome })
 }
@@ -74,7 +99,7 @@ impl Attempt {
     }
 }
 
-fn received(attempts: &[Attempt]) -> impl Iterator<Item = &MemberReport> {
+fn received(attempts: &[Attempt]) -> impl Iterator<Item = &Report> {
     attempts.iter().flat_map(|attempt| attempt.outcome.iter().flatten())
 }
 
@@ -91,12 +116,17 @@ fn advertised(config: &Config, url: &str) -> Config {
 }
 
 /// Blames a failed attempt on its member. If that member runs, or is unknown, the fault is the address's.
-fn failure_reports(failed: &Attempt, attempts: &[Attempt], members: &[Member]) -> Vec<MemberReport> {
-    let Err(cause) = &failed.outcome else { return Vec::new() };
-    let of_address =
-        MemberReport { failure: format!("{}: {cause}", failed.config.endpoints[0]), ..Default::default() };
+fn failure_reports(failed: &Attempt, attempts: &[Attempt], members: &[Member]) -> Vec<Report> {
+    let Err(Silence { absence, error }) = &failed.outcome else { return Vec::new() };
+    let failure = format!("{}: {error}", failed.config.endpoints[0]);
+    let of_address = Report { failure, absence: (*absence).into(), ..Report::default() };
     let advertiser = members.iter().find(|member| member.client_ur_ls.iter().any(|url| failed.is_at(url)));
     let Some(id) = failed.member.or(advertiser.map(|member| member.id)) else { return vec![of_address] };
+
+    // The member's own reason, which a peer has passed on, already explains its closed port.
+    if received(attempts).any(|report| report.id == id && !report.refusal.is_empty()) {
+        return Vec::new();
+    }
 
     // A member that has tried the peer port knows better than a gauge.
     let mut tried = received(attempts).filter(|report| report.id == id).peekable();
@@ -107,6 +137,6 @@ fn failure_reports(failed: &Attempt, attempts: &[Attempt], members: &[Member]) -
             gauges.min() == Some(true)
         }
     };
-    let of_member = MemberReport { id, running, ..of_address.clone() };
+    let of_member = Report { id, running, ..of_address.clone() };
     if running { vec![of_member, of_address] } else { vec![of_member] }
 }

@@ -2,10 +2,12 @@
 
 mod endpoint;
 mod gather;
+mod invocation;
+mod key_hash;
 
 use std::time::Duration;
 
-use trilith_doctor::CRITICAL;
+use trilith_doctor::{CRITICAL, WAY_BACK};
 use trilith_gocompat::format_duration;
 use trilith_proto::trilithpb::{Diagnosis, Finding, MemberSummary};
 
@@ -21,7 +23,8 @@ const CRITICAL_CODE: u8 = 8;
 pub(super) async fn doctor(session: &Session) -> Result<(), Failure> {
     let [] = session.exactly("doctor takes no arguments")?;
     let output = Output::of(&session.printer)?;
-    let diagnosis = trilith_doctor::diagnose(&gather::reports(&session.config).await?);
+    let reports = gather::reports(&session.config).await?;
+    let diagnosis = trilith_doctor::judge(&reports, &invocation::of(&session.flags));
     match output {
         Output::Json => Output::print_json(&Output::json("trilithpb.Diagnosis", &diagnosis))?,
         _ => print_out(text(output, &diagnosis).as_bytes())?,
@@ -44,6 +47,8 @@ fn text(output: Output, Diagnosis { findings, notes, members, .. }: &Diagnosis) 
         0 => "No findings.\n".to_owned(),
         all => format!("Findings: {all}, of which {critical} critical.\n"),
     };
+    // The way back says nothing about this cluster's health. JSON and the console have it.
+    let notes = notes.iter().filter(|note| note.check != WAY_BACK);
     let paragraphs = findings.iter().chain(notes).map(paragraph);
     Vec::from_iter(table.into_iter().chain(paragraphs).chain([verdict])).join("\n")
 }

@@ -132,7 +132,7 @@ impl Handle {
     }
 
     /// The term of the log's last entry; 0 if the log is empty.
-    pub(crate) fn last_term(&self) -> u64 {
+    pub fn last_term(&self) -> u64 {
         self.shared.status.last_term()
     }
 

@@ -1,0 +1,118 @@
+//! Checks the quota. It offers a command only if the figures show that the command makes enough room.
+
+use trilith_proto::trilithpb::Usage;
+use trilith_telemetry::log_value::human_bytes;
+
+use crate::cluster::{Cluster, Member};
+use crate::finding::{Problem, critical_if, problem};
+use crate::remedy::Remedy;
+
+/// The packaged alert has the same limit.
+const QUOTA_PERCENT_MAX: u64 = 80;
+/// A key takes no more than this besides its name and its value. It is etcd's own estimate.
+const KEY_OVERHEAD_BYTES: u64 = 256;
+/// With a smaller share of history, the live keys count as the cause.
+const HISTORY_PERCENT_MIN: u64 = 100 - QUOTA_PERCENT_MAX;
+
+const RAISE: &str = "Raise --quota-backend-bytes on one member at a time, or delete keys.";
+const RUNBOOK: &str = "See docs/operations.md, \"Free space\". It also says how to disarm the alarm.";
+
+/// `usage` covers all keys.
+pub(crate) fn check(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<Problem> {
+    let alarms = cluster.alarms("NOSPACE");
+    let has_alarm = !alarms.is_empty();
+
+    let mut evidence = cluster.evidence(|member| {
+        let quota = member.quota()?;
+        let share = percent(counted_bytes(member), quota);
+        let file = human_bytes(member.status.db_size.unsigned_abs());
+        let in_use = human_bytes(bytes_in_use(member));
+        (has_alarm || share >= QUOTA_PERCENT_MAX).then(|| {
+            let quota = human_bytes(quota);
+            format!("{share} % of its quota of {quota}; the database has {file}, with {in_use} in use")
+        })
+    });
+    evidence.extend(alarms);
+    if !evidence.is_empty() {
+        evidence.extend(usage.map(|usage| format!("before compression, the keys take {}", sizes(usage))));
+    }
+
+    let (advice, remedies) = match way_out(cluster, usage) {
+        Some((advice, mut remedies)) => {
+            remedies.extend(has_alarm.then_some(Remedy::DisarmAlarms));
+            (vec![advice], remedies)
+        }
+        // While a member is above its quota, its next write would raise the alarm again.
+        None => (vec![cause(usage), RAISE, RUNBOOK], Vec::new()),
+    };
+
+    let summary =
+        if has_alarm { "The quota was exceeded: writes are refused" } else { "The quota is nearly used up" };
+    let found = problem(critical_if(has_alarm), "quota", summary, evidence, &advice)?;
+    Some(Problem { remedies, ..found })
+}
+
+/// The cheapest steps that bring all members well below their quotas, with the reason.
+fn way_out(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<(&'static str, Vec<Remedy>)> {
+    if all_fit(cluster, counted_bytes) {
+        return Some(("There is room again, so only the alarm is left.", Vec::new()));
+    }
+
+    // The command fails at a member that does not answer, and at a learner of etcd.
+    let reaches_all = cluster.silent.is_empty() && cluster.list.iter().all(|member| !member.is_learner);
+    if reaches_all && all_fit(cluster, bytes_in_use) {
+        return Some((
+            "Free pages take the space, and a defragmentation returns them.",
+            vec![Remedy::Defragment],
+        ));
+    }
+
+    // Compression only lowers this bound. etcd's half-empty pages can exceed it.
+    let usage = usage.filter(|_| cluster.members.iter().all(Member::is_trilith))?;
+    let live_bytes = usage.live_bytes.saturating_add(usage.keys.saturating_mul(KEY_OVERHEAD_BYTES));
+    let revision = cluster.members.iter().map(Member::revision).max()?;
+    let is_compacted = cluster.members.iter().any(|member| member.metrics.compact_revision() >= revision);
+    (!is_compacted && all_fit(cluster, |_| live_bytes)).then(|| {
+        let advice =
+            "History takes the space. To keep it, raise --quota-backend-bytes. Otherwise compact it.";
+        (advice, vec![Remedy::Compact { revision }])
+    })
+}
+
+/// What is known about the cause if no command is sure to help.
+fn cause(usage: Option<&Usage>) -> &'static str {
+    let Some(usage) = usage else {
+        return "These reports do not show whether live keys or history take the space. A compaction frees history.";
+    };
+    let all_bytes = usage.live_bytes.saturating_add(usage.history_bytes);
+    if percent(usage.history_bytes, all_bytes) < HISTORY_PERCENT_MIN {
+        "Live keys take the space, and there is little history to discard."
+    } else {
+        "Discarding the history may not free enough."
+    }
+}
+
+/// Whether all members would be well below their quotas with these sizes. False if a quota is unknown.
+fn all_fit(cluster: &Cluster<'_>, size: impl Fn(&Member<'_>) -> u64) -> bool {
+    cluster.members.iter().all(|member| match member.quota() {
+        Some(quota) => percent(size(member), quota) < QUOTA_PERCENT_MAX,
+        None => member.status.db_size_quota < 0,
+    })
+}
+
+fn bytes_in_use(member: &Member<'_>) -> u64 {
+    member.status.db_size_in_use.unsigned_abs()
+}
+
+/// etcd also counts its free pages.
+fn counted_bytes(member: &Member<'_>) -> u64 {
+    if member.is_trilith() { bytes_in_use(member) } else { member.status.db_size.unsigned_abs() }
+}
+
+pub(crate) fn percent(part: u64, whole: u64) -> u64 {
+    part.saturating_mul(100) / whole.max(1)
+}
+
+pub(crate) fn sizes(usage: &Usage) -> String {
+    format!("{} live and {} of history", human_bytes(usage.live_bytes), human_bytes(usage.history_bytes))
+}

@@ -1,0 +1,55 @@
+//! Has a member serve a linearizable read and hash its keys. etcd's status shows no fault of either.
+
+use trilith_doctor::Metrics;
+use trilith_proto::etcdserverpb::{HashKvRequest, RangeRequest};
+use trilith_proto::trilithpb::Report;
+use trilith_proto::trilithpb::report::KeyHash;
+use trilith_rpc::status::{PERMISSION_DENIED, USER_EMPTY};
+
+use super::endpoint::DIAGNOSIS_TIME;
+use crate::client::{Client, Config};
+
+/// Completes the report of the only endpoint of `config`. Some member has reached `known_revision` before this call.
+pub(super) async fn add(report: &mut Report, config: &Config, known_revision: i64) {
+    let mut key_hash = KeyHash { known_revision, ..KeyHash::default() };
+    let outcome = async {
+        let client = config.connect(config.deadline()).await.map_err(|failure| failure.text)?;
+
+        let read = read_revision(&client).await;
+        key_hash.read_revision = read.inspect_err(|error| {
+            if !is_denial(error) && report.refusal.is_empty() {
+                report.refusal = format!("a linearizable read fails: {error}");
+            }
+        })?;
+
+        // At the revision of its last compaction, etcd refuses a hash or returns a remembered one. That revision is
+        // then the latest, and 0 asks for a new hash of it.
+        let is_compacted = Metrics(&report.metrics).compact_revision() >= known_revision.unsigned_abs();
+        let revision = if is_compacted { 0 } else { known_revision };
+        let client = client.with_deadline(config.deadline() + DIAGNOSIS_TIME);
+        let response = client.call(client.maintenance().hash_kv(HashKvRequest { revision })).await?;
+
+        let latest = response.header.map_or(0, |header| header.revision);
+        key_hash.revision = if is_compacted { latest } else { revision };
+        key_hash.compact_revision = response.compact_revision;
+        key_hash.hash = response.hash;
+        Ok::<(), String>(())
+    };
+
+    if let Err(error) = outcome.await {
+        report.restricted |= is_denial(&error);
+        key_hash.failure = error;
+    }
+    report.key_hash = Some(key_hash);
+}
+
+async fn read_revision(client: &Client) -> Result<i64, String> {
+    let request = RangeRequest { key: "health".into(), count_only: true, ..RangeRequest::default() };
+    let response = client.call(client.kv().range(request)).await?;
+    Ok(response.header.map_or(0, |header| header.revision))
+}
+
+/// etcd checks permissions after a read has gone through consensus, so a denial is no fault of the member.
+fn is_denial(error: &str) -> bool {
+    error == PERMISSION_DENIED.message || error == USER_EMPTY.message
+}

@@ -12,6 +12,18 @@ use crate::target::read_chunk;
 /// The limit for a file of settings or a token.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
+/// The domains of AWS's partitions by the prefixes of their regions, from AWS's `partitions.json` in botocore 1.45.16.
+const PARTITION_DOMAINS: [(&str, &str); 6] = [
+    ("cn-", "amazonaws.com.cn"),
+    ("eusc-", "amazonaws.eu"),
+    ("us-iso-", "c2s.ic.gov"),
+    ("us-isob-", "sc2s.sgov.gov"),
+    ("eu-isoe-", "cloud.adc-e.uk"),
+    ("us-isof-", "csp.hci.ic.gov"),
+];
+/// The domain of the standard partition and of GovCloud. AWS's tools also assume it for an unknown region.
+const STANDARD_DOMAIN: &str = "amazonaws.com";
+
 /// Values by name.
 pub(super) type Values = BTreeMap<String, String>;
 
@@ -84,7 +96,8 @@ impl Settings {
     /// The URL of the service `s3` or `sts`.
     pub(super) fn endpoint(&self, service: &str) -> io::Result<Url> {
         let region = self.region()?;
-        let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
+        let partition = PARTITION_DOMAINS.into_iter().find(|(prefix, _)| region.starts_with(prefix));
+        let domain = partition.map_or(STANDARD_DOMAIN, |(_, domain)| domain);
         let amazon = format!("https://{service}.{region}.{domain}");
         let given = self
             .variable(&format!("AWS_ENDPOINT_URL_{}", service.to_uppercase()))
@@ -174,13 +187,26 @@ mod tests {
 
     #[test]
     fn the_default_endpoint_depends_on_the_region() {
-        for (region, url) in [
-            ("", "https://s3.us-east-1.amazonaws.com/"),
-            ("eu-west-1", "https://s3.eu-west-1.amazonaws.com/"),
-            ("cn-north-1", "https://s3.cn-north-1.amazonaws.com.cn/"),
+        for (region, host) in [
+            ("", "us-east-1.amazonaws.com"),
+            ("eu-west-1", "eu-west-1.amazonaws.com"),
+            ("cn-north-1", "cn-north-1.amazonaws.com.cn"),
+            ("eusc-de-east-1", "eusc-de-east-1.amazonaws.eu"),
+            ("us-gov-west-1", "us-gov-west-1.amazonaws.com"),
+            ("us-iso-east-1", "us-iso-east-1.c2s.ic.gov"),
+            ("us-isob-east-1", "us-isob-east-1.sc2s.sgov.gov"),
+            ("eu-isoe-west-1", "eu-isoe-west-1.cloud.adc-e.uk"),
+            ("us-isof-south-1", "us-isof-south-1.csp.hci.ic.gov"),
         ] {
-            let settings = Settings::read([("AWS_DEFAULT_REGION".into(), region.into())].into()).unwrap();
-            assert_eq!(settings.endpoint("s3").unwrap().as_str(), url);
+            let variables = [("AWS_DEFAULT_REGION", region), ("AWS_S3_ADDRESSING_STYLE", "virtual")];
+            let settings = Settings::read(variables.map(|(name, value)| (name.into(), value.into())).into());
+            let settings = settings.unwrap();
+            assert_eq!(settings.endpoint("s3").unwrap().as_str(), format!("https://s3.{host}/"));
+            assert_eq!(settings.endpoint("sts").unwrap().as_str(), format!("https://sts.{host}/"));
+            assert_eq!(
+                settings.virtual_host("b").unwrap().unwrap().as_str(),
+                format!("https://b.s3.{host}/")
+            );
         }
     }
 

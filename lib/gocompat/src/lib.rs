@@ -5,7 +5,7 @@
 //! values in the tests come from Go 1.26.
 //!
 //! etcd has two syntaxes for command lines: a member uses [`flag`], while the tools, `etcd gateway` and
-//! `etcd grpc-proxy` use [`pflag`].
+//! `etcd grpc-proxy` use [`pflag`]. In both, a number of bytes may also have the spellings of [`size`].
 #![forbid(unsafe_code)]
 
 mod duration;
@@ -14,6 +14,7 @@ pub mod help;
 pub mod json;
 pub mod pflag;
 mod quote;
+pub mod size;
 mod strconv;
 
 pub use duration::{SignedDuration, format_duration, parse_duration};

@@ -1,11 +1,11 @@
 //! Derives the member's memory budget, and the sizes of the caches and buffers outside it, from
 //! `--trilith-memory-budget` and the memory that the process may use.
 
+use trilith_gocompat::size;
 use trilith_member::config::{Config, MemorySizes};
 use trilith_process::memory;
 
 use super::flags::{Flags, Note};
-use super::value::parse_size;
 
 /// Smallest explicit budget, in bytes. Unwritten changes that fill a quarter of the budget start a checkpoint, and a
 /// quarter of this one still holds two requests of the default size limit.
@@ -32,7 +32,7 @@ pub struct Budget {
 /// Sets the budget and the other sizes that depend on the memory.
 pub(super) fn apply(flags: &mut Flags, config: &mut Config) -> Result<Budget, String> {
     let value = flags.string("trilith-memory-budget");
-    let budget = match parse_size(value).and_then(|bytes| usize::try_from(bytes).ok()) {
+    let budget = match size::parse_with_unit(value).and_then(|bytes| usize::try_from(bytes).ok()) {
         Some(0) => None,
         Some(bytes) if bytes >= BUDGET_BYTES_MIN => Some(bytes),
         _ => {

@@ -11,7 +11,7 @@ use std::io::{self, Read};
 use std::time::Duration;
 
 use trilith_gocompat::help::closest;
-use trilith_gocompat::{SignedDuration, parse_duration};
+use trilith_gocompat::{SignedDuration, parse_duration, size};
 
 use super::flags::{Flags, Note};
 use super::table::{Kind, ROWS, Row, Support, Type, flag};
@@ -213,25 +213,22 @@ fn flag_value(row: &Row, value: &Value) -> Result<String, String> {
     }
 }
 
-/// Converts a spelling that only the file allows, such as `yes` or `8GiB`. None if the string needs no conversion.
+/// Converts a spelling that Go's flags lack, such as `yes` or `8GiB`. None if the string needs no conversion.
 fn convert_scalar(row: &Row, string: &str) -> Option<String> {
     let string = string.trim();
     match row.value_type {
         Type::Bool => yaml::boolean(string).map(|value| value.to_string()),
         Type::Duration => Some(SignedDuration(yaml::integer(string)?.try_into().ok()?).to_string()),
-        Type::Int | Type::Uint | Type::Uint32 | Type::Size => {
+        _ if size::is_flag(row.name) => size::parse(string).map(|bytes| bytes.to_string()),
+        Type::Int | Type::Uint | Type::Uint32 => {
             yaml::integer(string).or_else(|| with_unit(row, string)).map(|number| number.to_string())
         }
         _ => None,
     }
 }
 
-/// Converts a size or a duration to a whole number of the key's unit.
+/// Converts a duration to a whole number of the key's unit.
 fn with_unit(row: &Row, string: &str) -> Option<i128> {
-    if row.name.ends_with("-bytes") {
-        return value::parse_size(string).map(i128::from);
-    }
-
     let (_, unit) = TIME_UNITS.iter().find(|(name, _)| *name == row.name)?;
     let (nanos, unit) = (parse_duration(string).ok()?.non_negative()?.as_nanos(), unit.as_nanos());
     i128::try_from(nanos / unit).ok().filter(|_| nanos.is_multiple_of(unit))
@@ -257,9 +254,7 @@ fn allowed(row: &Row) -> Option<&'static str> {
     Some(match row.value_type {
         Type::Bool => "true or false",
         Type::Duration => "a duration such as 5s or 1h30m, or a number of nanoseconds",
-        _ if row.value_type == Type::Size || row.name.ends_with("-bytes") => {
-            "a whole number of bytes, KiB, MiB or GiB, such as 8GiB"
-        }
+        _ if size::is_flag(row.name) => "a whole number of bytes, KiB, MiB or GiB, such as 8GiB",
         Type::Int => "a whole number",
         Type::Uint32 => "a whole number from 0 to 4294967295",
         Type::Uint => "a whole number that is not negative",

@@ -19,6 +19,7 @@ Usage:
 
 Each flag is shown with its default, and in brackets the environment variable that sets it as well.
 Setting both is an error. Durations are written as 100ms, 5s, 10m or 1h30m.
+Sizes are written as a number of bytes, or as 64KiB, 10MiB or 8GiB.
 ";
 
 /// The text of `etcd --help`.

@@ -8,7 +8,7 @@ use trilith_gocompat::quote;
 
 use super::flags::{Flags, Note, SECRET_FLAG};
 use super::table::{Kind, ROWS, Row, Support, Type, flag};
-use super::value::{V2_STORE_KEPT, check};
+use super::value::{self, V2_STORE_KEPT};
 use super::{EarlyExit, file, help, suggest};
 
 /// Flags that apply even with a configuration file, because the file has no keys for them.
@@ -57,14 +57,15 @@ fn read_args(flags: &mut Flags, args: impl IntoIterator<Item = OsString>) -> Res
             Token::End(Some(arg)) => return Err(not_a_flag(&arg)),
             Token::End(None) => return Ok(()),
         };
-        check(row, &value).and_then(|()| refuse_v2_store(row, &value)).map_err(|error| {
-            let what = if row.value_type == Type::Bool { "boolean value" } else { "value" };
-            EarlyExit::usage(format!(
-                "invalid {what} {} for flag -{}: {error}",
-                quote(value.as_bytes()),
-                row.name
-            ))
-        })?;
+        let value =
+            refuse_v2_store(row, &value).and_then(|()| value::read(row, &value)).map_err(|error| {
+                let what = if row.value_type == Type::Bool { "boolean value" } else { "value" };
+                EarlyExit::usage(format!(
+                    "invalid {what} {} for flag -{}: {error}",
+                    quote(value.as_bytes()),
+                    row.name
+                ))
+            })?;
         flags.set(row, value);
     }
 }
@@ -112,15 +113,15 @@ fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString
             // An empty variable counts as not set, as in etcd.
             Some(_) if value.is_empty() => {}
             // The value of an older flag is not logged, because it may be a URL with a password.
-            Some(row) if row.is_of_older_release() => match check(row, &value) {
-                Ok(()) => flags.set(row, value),
+            Some(row) if row.is_of_older_release() => match value::read(row, &value) {
+                Ok(value) => flags.set(row, value),
                 // etcd 3.7 starts with such a variable, which another program may have set.
                 Err(_) => {
                     flags.notes.push(Note::Warning(format!("{name} has no effect: its value is invalid")))
                 }
             },
             Some(row) => {
-                check(row, &value).map_err(|error| {
+                let converted = value::read(row, &value).map_err(|error| {
                     EarlyExit::Config(format!(
                         "invalid value {:?} for {name}: {error}",
                         value.to_string_lossy()
@@ -129,7 +130,7 @@ fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString
 
                 let shown = if row.name == SECRET_FLAG { "***".into() } else { value.to_string_lossy() };
                 flags.notes.push(Note::UsedVariable { name: name.to_owned(), value: shown.into_owned() });
-                flags.set(row, value);
+                flags.set(row, converted);
             }
             None if known => {}
             None => flags.notes.push(Note::UnknownVariable { name: name.to_owned() }),

@@ -282,6 +282,34 @@ fn go_syntax() {
 }
 
 #[test]
+fn sizes_have_the_spellings_of_the_file() {
+    for (input, bytes) in [("8GiB", "8589934592"), ("2e9", "2000000000"), ("+0x4000000", "67108864")] {
+        for name in ["quota-backend-bytes", "max-request-bytes", "trilith-memory-budget"] {
+            let row = table::flag(name).unwrap();
+            let from_flag = parse::read([format!("--{name}={input}").into()], []).unwrap();
+            let from_variable = parse::read([], [(row.env.into(), input.into())]).unwrap();
+            for flags in [from_flag, from_variable] {
+                assert!(value::same(row.value_type, flags.string(name), bytes), "{name}={input}");
+            }
+        }
+    }
+
+    for (name, input) in [
+        ("quota-backend-bytes", "8GB"),
+        ("quota-backend-bytes", "1e19"),
+        ("max-request-bytes", "-1"),
+        ("trilith-memory-budget", "1Gi"),
+        ("bootstrap-defrag-threshold-megabytes", "1GiB"),
+    ] {
+        let Err(EarlyExit::Usage(error)) = read(&[&format!("--{name}={input}")], &[]) else {
+            panic!("{input}")
+        };
+        let example = error.lines().next().unwrap().split_once("such as ").unwrap().1;
+        read(&[&format!("--{name}={example}")], &[]).unwrap();
+    }
+}
+
+#[test]
 fn paths_need_not_be_utf8_but_other_values_must() {
     use std::os::unix::ffi::{OsStrExt, OsStringExt};
     let arg = |text: &[u8]| OsString::from_vec(text.to_vec());

@@ -1,15 +1,34 @@
 //! Checks and compares flag values according to their types.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 
 use trilith_gocompat::help::closest;
-use trilith_gocompat::{parse_bool, parse_duration, parse_int, parse_uint};
+use trilith_gocompat::{parse_bool, parse_duration, parse_int, parse_uint, size};
 use trilith_process::logging;
 
 use super::table::{Row, Support, Type, gates};
 
 /// The default of --v2-deprecation in etcd 3.5.
 pub(super) const V2_STORE_KEPT: &str = "not-yet";
+
+/// Validates a value from the command line or from a variable, and returns it in the notation of its flag. A size may
+/// have any spelling that the configuration file takes.
+pub(super) fn read(row: &Row, value: &OsStr) -> Result<OsString, String> {
+    let Err(error) = check(row, value) else { return Ok(value.to_owned()) };
+
+    let input = value.to_str().unwrap_or_default();
+    let (number, advice) = if size::is_flag(row.name) {
+        let example = if row.name == "max-request-bytes" { "10MiB" } else { "8GiB" };
+        (size::parse(input), format!("{}, such as {example}", size::SPELLINGS))
+    } else if row.name.ends_with("-megabytes") {
+        (size::parse_whole_number(input.trim()), "a number of MiB without a unit, such as 100".to_owned())
+    } else {
+        return Err(error);
+    };
+
+    let converted = number.map(|number| OsString::from(number.to_string()));
+    converted.filter(|value| check(row, value).is_ok()).ok_or_else(|| format!("{error}; use {advice}"))
+}
 
 /// Validates the value of a flag. Only the paths of the data and the log may have bytes that are not UTF-8.
 pub(super) fn check(row: &Row, value: &OsStr) -> Result<(), String> {
@@ -34,7 +53,7 @@ fn check_type(value_type: Type, value: &str) -> Result<(), String> {
             Err("value out of range".to_owned())
         }
         Type::Uint | Type::Uint32 => require(parse_uint(value, 0).is_ok()),
-        Type::Size => require(parse_size(value).is_some()),
+        Type::Size => require(size::parse_with_unit(value).is_some()),
         Type::Duration => require(parse_duration(value).is_ok()),
         Type::UrlList if value == "*" => Ok(()),
         Type::UrlList => trilith_rpc::url::parse_list(value).map(drop),
@@ -76,33 +95,8 @@ pub(super) fn same(value_type: Type, a: &str, b: &str) -> bool {
         Type::Bool => parse_bool(a).ok() == parse_bool(b).ok(),
         Type::Int => parse_int(a, 0).ok() == parse_int(b, 0).ok(),
         Type::Uint | Type::Uint32 => parse_uint(a, 0).ok() == parse_uint(b, 0).ok(),
-        Type::Size => parse_size(a) == parse_size(b),
+        Type::Size => size::parse_with_unit(a) == size::parse_with_unit(b),
         Type::Duration => parse_duration(a).ok() == parse_duration(b).ok(),
         _ => a == b,
-    }
-}
-
-/// Parses a number of bytes, or of KiB, MiB or GiB.
-pub(super) fn parse_size(value: &str) -> Option<u64> {
-    let units = [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
-    let unit = units.into_iter().find_map(|(name, bytes)| Some((value.strip_suffix(name)?, bytes)));
-    let (number, bytes) = unit.unwrap_or((value, 1));
-    parse_uint(number, 0).ok()?.checked_mul(bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sizes_have_binary_units() {
-        for (text, bytes) in
-            [("0", 0), ("4096", 4096), ("7KiB", 7168), ("512MiB", 512 << 20), ("3GiB", 3 << 30)]
-        {
-            assert_eq!(parse_size(text), Some(bytes), "{text}");
-        }
-        for bad in ["MiB", "1.5GiB", "1 MiB", "1MB", "1kib", "-1KiB", "17179869184GiB"] {
-            assert_eq!(parse_size(bad), None, "{bad}");
-        }
     }
 }

@@ -11,7 +11,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
-use trilith_gocompat::parse_uint;
+pub(super) use trilith_gocompat::size::parse_whole_number as integer;
 
 /// Deepest nesting of lists and sections.
 const DEPTH_MAX: usize = 64;
@@ -259,25 +259,6 @@ pub(super) fn boolean(text: &str) -> Option<bool> {
         "n" | "N" | "no" | "No" | "NO" | "false" | "False" | "FALSE" | "off" | "Off" | "OFF" => Some(false),
         _ => None,
     }
-}
-
-/// Parses a whole number, also if it is written as `1e9`.
-pub(super) fn integer(text: &str) -> Option<i128> {
-    if !text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
-        return None;
-    }
-
-    let plain = text.replace('_', "");
-    let (sign, digits) = match plain.strip_prefix('-') {
-        Some(digits) => (-1, digits),
-        None => (1, plain.strip_prefix('+').unwrap_or(&plain)),
-    };
-    if let Ok(number) = parse_uint(digits, 0) {
-        return Some(sign * i128::from(number));
-    }
-
-    // Rust prints a float without an exponent, so only a whole number survives the second parse.
-    plain.parse::<f64>().ok()?.to_string().parse().ok()
 }
 
 #[cfg(test)]

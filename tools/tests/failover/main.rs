@@ -285,3 +285,18 @@ fn eventually_reads(endpoints: Vec<String>, dial_timeout: Duration, user: Option
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     (0..300).any(|_| runtime.block_on(client.call::<()>("/etcdserverpb.KV/Range", &())).is_ok())
 }
+
+#[test]
+fn a_size_takes_a_unit_or_the_error_shows_one() {
+    let mock = Mock::start(&[]);
+    let put = |limit: &str| {
+        ctl(&mock.endpoints, &format!("put k {} --max-request-bytes={limit}", "v".repeat(2000)))
+    };
+    for (limit, bytes) in [("1KiB", 1024), ("1.5e3", 1500), ("0x10", 16)] {
+        let (_, text) = put(limit);
+        assert!(text.contains(&format!("larger than max (2006 vs. {bytes})")), "{limit}: {text}");
+    }
+
+    let (code, text) = put("1MB");
+    assert!(code == 1 && text.contains("bytes, KiB, MiB or GiB, such as 1MiB"), "{text}");
+}

@@ -61,7 +61,7 @@ impl FlagSet {
         let entry = &mut self.entries[at];
         let value = std::str::from_utf8(value).map_err(|_| "not valid UTF-8")?;
 
-        match (&mut entry.value, Value::parse(entry.flag.kind, value)?) {
+        match (&mut entry.value, Value::parse_for(&entry.flag, value)?) {
             (Value::List(old), Value::List(new)) if entry.changed => old.extend(new),
             (old, new) => *old = new,
         }

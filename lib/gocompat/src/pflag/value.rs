@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-use super::table::Kind;
+use super::table::{Flag, Kind};
 use crate::duration::{SignedDuration, parse_duration};
+use crate::size;
 use crate::strconv::{parse_bool, parse_int, parse_uint, parse_uint32};
 
 #[derive(Clone, Debug)]
@@ -16,6 +17,16 @@ pub(super) enum Value {
 }
 
 impl Value {
+    /// Like [`Value::parse`], but a flag for a number of bytes also takes the other spellings of a size.
+    pub(super) fn parse_for(flag: &Flag, input: &str) -> Result<Value, String> {
+        match Value::parse(flag.kind, input) {
+            Err(error) if size::is_flag(flag.name) => size::parse(input)
+                .and_then(|bytes| Value::parse(flag.kind, &bytes.to_string()).ok())
+                .ok_or_else(|| format!("{error}; use {}, such as 1MiB", size::SPELLINGS)),
+            outcome => outcome,
+        }
+    }
+
     /// The error is Go's message.
     pub(super) fn parse(kind: Kind, input: &str) -> Result<Value, String> {
         let value = match kind {

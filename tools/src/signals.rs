@@ -4,7 +4,8 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind};
+use trilith_process::signals::{is_ignored, listen};
 
 use crate::exit::Failure;
 
@@ -14,21 +15,22 @@ pub(crate) struct Signals(Vec<(SignalKind, Signal)>);
 impl Signals {
     /// Listens for SIGINT and SIGTERM.
     pub(crate) fn new() -> Result<Signals, Failure> {
-        Signals(Vec::new()).with(SignalKind::interrupt())?.with(SignalKind::terminate())
+        Signals::interrupt()?.with(SignalKind::terminate())
+    }
+
+    /// Listens for SIGINT alone.
+    pub(crate) fn interrupt() -> Result<Signals, Failure> {
+        Signals(Vec::new()).with(SignalKind::interrupt())
     }
 
     /// Also listens for SIGHUP, unless the process ignores it, as it does under `nohup`.
     pub(crate) fn with_hangup(self) -> Result<Signals, Failure> {
-        const HANGUP_BIT: u64 = 1;
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored =
-            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:\t")?, 16).ok());
-        if ignored.unwrap_or(0) & HANGUP_BIT == 0 { self.with(SignalKind::hangup()) } else { Ok(self) }
+        if is_ignored(rustix::process::Signal::HUP) { Ok(self) } else { self.with(SignalKind::hangup()) }
     }
 
     pub(crate) fn with(mut self, kind: SignalKind) -> Result<Signals, Failure> {
         let failed = |error| Failure::error(format_args!("cannot listen for signals: {error}"));
-        self.0.push((kind, signal(kind).map_err(failed)?));
+        self.0.push((kind, listen(kind).map_err(failed)?));
         Ok(self)
     }
 

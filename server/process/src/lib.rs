@@ -1,4 +1,5 @@
-//! What a member and the proxies need from their process. Nothing here serves or dials a network connection.
+//! What a member and the proxies need from their process. The tools share its signals. Nothing here serves or
+//! dials a network connection.
 //!
 //! | module | job |
 //! | --- | --- |

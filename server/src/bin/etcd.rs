@@ -97,6 +97,11 @@ fn main() -> ExitCode {
         unsafe { libc::signal(number, libc::SIG_IGN) };
     }
 
+    if let Err(error) = trilith_process::signals::exit_on_signals_if_first_process() {
+        eprintln!("{error}");
+        return ExitCode::FAILURE;
+    }
+
     // SAFETY: it may not be called while other threads allocate, and there are none yet.
     unsafe { mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
     // Transparent huge pages add 15 to 35 MB to the resident set. A kernel that refuses this only costs memory.

@@ -6,6 +6,7 @@
 mod archive;
 #[cfg(feature = "grpc")]
 pub mod cluster;
+mod first_process;
 mod fuzz;
 #[cfg(feature = "grpc")]
 pub mod grpc;
@@ -30,6 +31,7 @@ pub mod store_file;
 mod temp_dir;
 
 pub use archive::unpack;
+pub use first_process::FirstProcess;
 #[allow(deprecated)]
 pub use fuzz::run;
 pub use fuzz::{fuzz, mutate};

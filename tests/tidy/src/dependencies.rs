@@ -115,6 +115,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "membership",
             "net",
             "objects",
+            "process",
             "proto",
             "rpc",
             "state",

@@ -130,7 +130,6 @@ impl<'a> Contender<'a> {
         ttl: i64,
         value: Bytes,
     ) -> Result<Contender<'a>, Failure> {
-        let signals = Signals::new()?;
         let client = session.connect().await?;
 
         let granted = client.call(client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })).await;
@@ -138,6 +137,8 @@ impl<'a> Contender<'a> {
         let lease = Lease { session, id: granted.id, expiry: Cell::new(Instant::now()) };
         lease.extend(granted.ttl);
 
+        // Until the key exists there is nothing to clean up, so a signal does not have to wait for the cluster.
+        let signals = Signals::new()?;
         let key = Bytes::from([name, format!("/{:x}", lease.id).as_bytes()].concat());
         let put = pb::PutRequest { key: key.clone(), value, lease: lease.id, ..Default::default() };
         let put = client.call(client.kv().put(put)).await.map_err(Failure::error)?;
@@ -285,9 +286,9 @@ async fn wait_for_older_keys(client: &Client, name: &[u8], revision: i64) -> Res
 
 /// Prints the current leader's key and each new value of it, until a signal arrives.
 async fn observe(session: &Session, name: &[u8]) -> Result<(), Failure> {
-    let mut signals = Signals::new()?;
     // Fails after the usual timeout if there is no cluster. Later requests are repeated without a limit.
     let client = session.connect().await?.retry_forever();
+    let mut signals = Signals::new()?;
     tokio::select! {
         outcome = follow(session, &client, name) => outcome,
         _ = signals.recv() => Ok(()),

@@ -36,6 +36,7 @@ use trilith_telemetry::log_value::human_bytes;
 use super::Session;
 use crate::client::{DEADLINE_EXCEEDED, rpc_error_text};
 use crate::exit::Failure;
+use crate::signals::Signals;
 use crate::stream::{is_stdout, is_stream, open_stream};
 use crate::terminal::{byte_bar, info, print_err, print_out, warn};
 use crate::utl::encrypted;
@@ -69,10 +70,11 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
             None => pending().await,
         }
     };
+    let mut signals = Signals::interrupt()?;
     let (version, verified) = tokio::select! {
         saved = fetch(session, &name, format) => saved?,
         () = limit => return Err(Failure::interrupted(DEADLINE_EXCEEDED)),
-        _ = tokio::signal::ctrl_c() => return Err(Failure::interrupted("context canceled")),
+        _ = signals.recv() => return Err(Failure::interrupted("context canceled")),
     };
 
     let mut text = format!("Snapshot saved at {name}");

@@ -1,9 +1,13 @@
-//! A member serves on hosts that restrict it: under seccomp filters that kill, and on file systems without a size.
+//! A member serves on hosts that restrict it: under seccomp filters that kill, on file systems without a size, and as
+//! the first process of a container.
 
+use std::fs::File;
 use std::path::Path;
 use std::process::Command;
 
-use trilith_testkit::{Launcher, TempDir, free_address};
+use rustix::fs::{CWD, Mode, mkfifoat};
+use rustix::process::Signal;
+use trilith_testkit::{FirstProcess, Launcher, TempDir, free_address};
 
 use crate::support::cluster::{get, put};
 use crate::support::{block_on, spawn_command};
@@ -63,4 +67,30 @@ fn a_file_system_without_a_size_is_not_full() {
         }
         serve(&mounted, &dir.join("data"), None);
     }
+}
+
+/// The exit codes are etcd's.
+#[test]
+fn sigterm_ends_the_first_process_of_a_container() {
+    let dir = TempDir::new("first-process");
+    let spawn =
+        |line: &str| FirstProcess::spawn(env!("CARGO_BIN_EXE_etcd"), &Vec::from_iter(line.split(' ')));
+
+    let line = format!("gateway start --listen-addr={} --endpoints={}", free_address(), free_address());
+    let Some(gateway) = spawn(&line) else { return };
+    gateway.parent.wait_for("ready to proxy client requests");
+    assert_eq!(gateway.stop(Signal::TERM), Some(143));
+
+    // A member that still reads its configuration has nothing to clean up. Opening the pipe waits for its reader.
+    let pipe = dir.join("pipe");
+    mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
+    let starting = spawn(&format!("--config-file={}", pipe.display())).unwrap();
+    let _writer = File::options().write(true).open(&pipe).unwrap();
+    assert_eq!(starting.stop(Signal::TERM), Some(143));
+
+    let urls = "--listen-client-urls=http://127.0.0.1:0 --advertise-client-urls=http://127.0.0.1:0 \
+                --listen-peer-urls=http://127.0.0.1:0";
+    let member = spawn(&format!("--data-dir={} {urls}", dir.join("data").display())).unwrap();
+    member.parent.wait_until_ready();
+    assert_eq!(member.stop(Signal::TERM), Some(0));
 }

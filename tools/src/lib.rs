@@ -32,6 +32,7 @@ use std::process::ExitCode;
 /// Runs a tool with the process's arguments. Prints its error to standard error, and returns the exit code.
 pub fn main(tool: impl FnOnce(Vec<Vec<u8>>) -> Result<(), Failure>) -> ExitCode {
     open_files::raise_limit();
+    client::logger::install();
 
     let prepared = trilith_process::signals::exit_on_signals_if_first_process().map_err(Failure::error);
     match prepared.and_then(|()| tool(arguments())) {

@@ -1,4 +1,4 @@
-//! Reads certificate, key, CA and CRL files, and detects when they change.
+//! Reads certificate, key, CA and CRL files. Each function records in a [`Usage`] what it has read and what it uses.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use crate::certificate::{parse, strip_leading_zeros};
 use crate::error::Error;
+use crate::ignored::Usage;
 use crate::{keys, pem};
 
 /// Where Linux distributions keep the system's trusted CAs. The first file that exists is used.
@@ -23,17 +24,19 @@ const SYSTEM_CA_FILES: [&str; 6] = [
     "/etc/ssl/cert.pem",
 ];
 
-fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    std::fs::read(path).map_err(|source| Error::Open { path: path.to_owned(), source })
+fn read(path: &Path, usage: &mut Usage) -> Result<Vec<u8>, Error> {
+    let content = std::fs::read(path).map_err(|source| Error::Open { path: path.to_owned(), source })?;
+    usage.add_file(path, &content);
+    Ok(content)
 }
 
 fn invalid_file(path: &Path, reason: impl ToString) -> Error {
     Error::File { path: path.to_owned(), reason: reason.to_string() }
 }
 
-/// Reads all certificates of a file. The result is never empty.
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let (blocks, damage) = pem::intact_blocks(&read(path)?);
+/// Reads all certificates of a file. The result is never empty. As in etcd, a damaged block is skipped.
+fn certificates(path: &Path, usage: &mut Usage) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let (blocks, damage) = pem::intact_blocks(&read(path, usage)?);
     // OpenSSL also writes X509 CERTIFICATE and TRUSTED CERTIFICATE. DER has no label.
     let is_certificate = |block: &pem::Block| block.label.is_empty() || block.label.ends_with("CERTIFICATE");
     let mut found = Vec::new();
@@ -63,18 +66,23 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
         let nothing = || "the file contains no certificate in PEM or DER".to_owned();
         return Err(invalid_file(path, damage.unwrap_or_else(nothing)));
     }
-    if let Some(damage) = damage {
-        // As in etcd, the intact certificates of the file are used.
-        let file = path.display().to_string();
-        log::warn!(file = file.as_str(), error = damage.as_str(); "ignoring a damaged certificate");
+    for certificate in &found {
+        usage.mark_used(certificate);
     }
     Ok(found)
 }
 
 /// Reads a certificate with its intermediates, and the matching private key.
-pub(crate) fn key_pair(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
-    let chain = certificates(cert)?;
-    let der = pem::private_key(&read(key)?, key).map_err(|reason| invalid_file(key, reason))?;
+pub(crate) fn key_pair(
+    cert: &Path,
+    key: &Path,
+    provider: &CryptoProvider,
+    usage: &mut Usage,
+) -> Result<CertifiedKey, Error> {
+    let chain = certificates(cert, usage)?;
+    let der = pem::private_key(&read(key, usage)?, key).map_err(|reason| invalid_file(key, reason))?;
+    usage.mark_used(&der);
+
     let unusable_key = |reason: &dyn std::fmt::Display| {
         invalid_file(key, format!("the key of the certificate {} cannot be used: {reason}", cert.display()))
     };
@@ -129,22 +137,26 @@ impl Authorities {
 }
 
 /// Reads a file of trusted CAs.
-pub(crate) fn authorities(path: &Path) -> Result<Authorities, Error> {
-    Ok(Authorities::new(certificates(path)?.into_iter()))
+pub(crate) fn authorities(path: &Path, usage: &mut Usage) -> Result<Authorities, Error> {
+    Ok(Authorities::new(certificates(path, usage)?.into_iter()))
 }
 
 /// The system's trusted CAs. Unreadable ones are ignored, and the result may be empty.
-pub(crate) fn system_authorities() -> Authorities {
+pub(crate) fn system_authorities(usage: &mut Usage) -> Authorities {
     let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
     let usual = SYSTEM_CA_FILES.into_iter().map(PathBuf::from);
-    let bytes = named.into_iter().chain(usual).find_map(|path| std::fs::read(path).ok()).unwrap_or_default();
-    Authorities::new(CertificateDer::pem_slice_iter(&bytes).filter_map(Result::ok))
+    let bytes = named.into_iter().chain(usual).find_map(|path| read(&path, usage).ok()).unwrap_or_default();
+    let authorities = Authorities::new(CertificateDer::pem_slice_iter(&bytes).filter_map(Result::ok));
+    for authority in &authorities.0 {
+        usage.mark_used(&authority.certificate);
+    }
+    authorities
 }
 
 /// Reads the serial numbers of revoked certificates. As in etcd, neither the signature nor the age of a list is
 /// checked.
-pub(crate) fn revoked(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
-    let mut lists = pem::blocks(&read(path)?).map_err(|reason| invalid_file(path, reason))?;
+pub(crate) fn revoked(path: &Path, usage: &mut Usage) -> Result<HashSet<Vec<u8>>, Error> {
+    let mut lists = pem::blocks(&read(path, usage)?).map_err(|reason| invalid_file(path, reason))?;
     lists.retain(|block| block.label.is_empty() || block.label == "X509 CRL");
     if lists.is_empty() {
         return Err(invalid_file(path, "the file contains no certificate revocation list"));
@@ -152,23 +164,11 @@ pub(crate) fn revoked(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
 
     let mut serials = HashSet::new();
     for list in &lists {
+        usage.mark_used(&list.der);
         let Ok(([], list)) = CertificateRevocationList::from_der(&list.der) else {
             return Err(invalid_file(path, "the certificate revocation list is malformed"));
         };
         serials.extend(list.iter_revoked_certificates().map(|entry| strip_leading_zeros(entry.raw_serial())));
     }
     Ok(serials)
-}
-
-/// A file's modification time (seconds, nanoseconds), length and inode number. Any difference means that the file was
-/// rewritten. None if it does not exist.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct FileStamp(Option<(i64, i64, u64, u64)>);
-
-impl FileStamp {
-    pub(crate) fn of(path: &Path) -> FileStamp {
-        use std::os::unix::fs::MetadataExt;
-        let found = std::fs::metadata(path).ok();
-        FileStamp(found.map(|found| (found.mtime(), found.mtime_nsec(), found.len(), found.ino())))
-    }
 }

@@ -18,6 +18,7 @@ use x509_parser::prelude::GeneralName;
 use crate::certificate::parse;
 use crate::chain::{self, Purpose};
 use crate::files::Authorities;
+use crate::ignored::Usage;
 use crate::{CertificateInfo, names, pem};
 
 const MEMORY_BYTES: u64 = 256 << 20;
@@ -44,6 +45,10 @@ fn a_damaged_block_does_not_affect_its_neighbours() {
         let end = blocks.last().unwrap();
         assert_eq!((end.label.as_str(), &end.der), ("LAST", &last));
         assert_eq!(pem::blocks(&file).is_err(), damage.is_some());
+
+        let mut usage = Usage::default();
+        usage.mark_used(&first);
+        assert!(usage.describe_ignored(&file).is_some(), "the last block is not used");
 
         // Every block that is still found in the damaged text survives another round trip.
         for block in pem::intact_blocks(&changed).0.into_iter().filter(|block| !block.label.is_empty()) {

@@ -13,6 +13,7 @@ mod error_text;
 mod files;
 #[cfg(test)]
 mod fuzz;
+pub mod ignored;
 mod keys;
 mod limits;
 mod names;
@@ -20,6 +21,7 @@ pub mod pem;
 pub mod server_name;
 mod signature;
 mod source;
+mod stamp;
 mod verify;
 
 pub use certificate::{CertificateInfo, not_after};

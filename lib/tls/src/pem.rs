@@ -7,7 +7,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 const BEGIN: &str = "-----BEGIN ";
-const END: &str = "-----END ";
+pub(crate) const END: &str = "-----END ";
+/// The most characters of a label that a message shows.
+const LABEL_CHARS_MAX: usize = 32;
 
 /// One object of a file, such as a certificate or a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,18 +35,60 @@ pub fn blocks(file: &[u8]) -> Result<Vec<Block>, String> {
 
 /// Like [`blocks`], but skips damaged blocks. Also returns the error of the first damaged one.
 pub(crate) fn intact_blocks(file: &[u8]) -> (Vec<Block>, Option<String>) {
-    if is_der(file) {
-        return (vec![Block { label: String::new(), der: file.to_vec(), encrypted: false }], None);
-    }
-
-    let (mut blocks, mut damage) = (Vec::new(), None);
-    for text in text(file).split(BEGIN).skip(1) {
-        match block(text) {
-            Ok(block) => blocks.push(block),
-            Err(error) => drop(damage.get_or_insert(error)),
+    let mut blocks = Vec::new();
+    let mut damage = None;
+    for part in parts(file) {
+        match part.content {
+            Content::Block(block) => blocks.push(block),
+            Content::Damaged(error) => drop(damage.get_or_insert(error)),
+            Content::Text(_) => {}
         }
     }
     (blocks, damage)
+}
+
+/// A block of a file, or the text between two blocks.
+pub(crate) struct Part {
+    /// The number of its first line, from 1.
+    pub(crate) line: usize,
+    pub(crate) content: Content,
+}
+
+pub(crate) enum Content {
+    Block(Block),
+    /// A block that cannot be decoded, with the reason.
+    Damaged(String),
+    Text(String),
+}
+
+/// Splits a file into parts that cover all of it.
+pub(crate) fn parts(file: &[u8]) -> Vec<Part> {
+    if is_der(file) {
+        let block = Block { label: String::new(), der: file.to_vec(), encrypted: false };
+        return vec![Part { line: 1, content: Content::Block(block) }];
+    }
+
+    let mut parts = Vec::new();
+    let mut line = 1;
+    let mut push = |content: Content, source: &str| {
+        parts.push(Part { line, content });
+        line += source.matches('\n').count();
+    };
+
+    let text = Encoding::of(file).decode(file);
+    let mut pieces = text.split(BEGIN);
+    let before = pieces.next().unwrap_or_default();
+    push(Content::Text(before.to_owned()), before);
+    for piece in pieces {
+        let (source, after) = piece.split_at(piece.find(END).map_or(piece.len(), |at| at + END.len()));
+        push(block(source).map_or_else(Content::Damaged, Content::Block), source);
+
+        // The label of the END line belongs to the block.
+        let after = after.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == ' ');
+        let after = after.trim_start_matches('-');
+        push(Content::Text(after.to_owned()), after);
+    }
+    parts
 }
 
 /// Parses a block. `text` begins with the label; anything after the block is ignored.
@@ -56,9 +100,17 @@ fn block(text: &str) -> Result<Block, String> {
     // Only headers contain a colon: base64 does not use it.
     let (headers, data): (Vec<_>, Vec<_>) = body.split(['\r', '\n']).partition(|line| line.contains(':'));
     let data: String = data.into_iter().flat_map(str::split_whitespace).collect();
-    let der = STANDARD.decode(data).map_err(|error| format!("its PEM block {label} is damaged: {error}"))?;
+    let der = STANDARD
+        .decode(data)
+        .map_err(|error| format!("its PEM block {} is damaged: {error}", printable_label(label)))?;
     let encrypted = label.starts_with("ENCRYPTED ") || headers.iter().any(|line| line.contains("ENCRYPTED"));
     Ok(Block { label: label.to_owned(), der, encrypted })
+}
+
+/// A label for a message. If the dashes after a label are missing, it includes the body, which may be a key.
+pub(crate) fn printable_label(label: &str) -> String {
+    let first_line = label.lines().next().unwrap_or_default();
+    first_line.chars().take(LABEL_CHARS_MAX).flat_map(char::escape_debug).collect()
 }
 
 /// The first private key of a file, in DER. The error text uses `path` in the command that decrypts the key.
@@ -94,17 +146,45 @@ fn is_der(file: &[u8]) -> bool {
     }
 }
 
-/// Decodes a file in UTF-8 or UTF-16. A UTF-8 byte-order mark needs no special case: it is text before the first
-/// block.
-fn text(file: &[u8]) -> String {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units = bytes.as_chunks().0.iter().map(|pair| unit(*pair));
-        char::decode_utf16(units).map(|char| char.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
-    };
-    match file {
-        [0xff, 0xfe, ..] | [b'-', 0, ..] => utf16(file, u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, b'-', ..] => utf16(file, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(file).into_owned(),
+/// The encoding of a PEM file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    Utf8,
+    Utf16Le,
+    Utf16Be,
+}
+
+impl Encoding {
+    pub(crate) const ALL: [Encoding; 3] = [Encoding::Utf8, Encoding::Utf16Le, Encoding::Utf16Be];
+
+    /// The encoding that a file begins with. A UTF-8 byte-order mark needs no special case: it is text before the
+    /// first block.
+    pub(crate) fn of(file: &[u8]) -> Encoding {
+        match file {
+            [0xff, 0xfe, ..] | [b'-', 0, ..] => Encoding::Utf16Le,
+            [0xfe, 0xff, ..] | [0, b'-', ..] => Encoding::Utf16Be,
+            _ => Encoding::Utf8,
+        }
+    }
+
+    fn decode(self, file: &[u8]) -> String {
+        let utf16 = |unit: fn([u8; 2]) -> u16| {
+            let units = file.as_chunks().0.iter().map(|pair| unit(*pair));
+            char::decode_utf16(units).map(|char| char.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+        };
+        match self {
+            Encoding::Utf8 => String::from_utf8_lossy(file).into_owned(),
+            Encoding::Utf16Le => utf16(u16::from_le_bytes),
+            Encoding::Utf16Be => utf16(u16::from_be_bytes),
+        }
+    }
+
+    pub(crate) fn encode(self, text: &str) -> Vec<u8> {
+        match self {
+            Encoding::Utf8 => text.as_bytes().to_vec(),
+            Encoding::Utf16Le => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            Encoding::Utf16Be => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        }
     }
 }
 

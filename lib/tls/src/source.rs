@@ -12,9 +12,11 @@ use rustls::{ClientConfig, ServerConfig};
 
 use crate::certificate::not_after;
 use crate::error::Error;
-use crate::files::{self, FileStamp};
+use crate::files;
+use crate::ignored::Usage;
 use crate::limits::Limits;
 use crate::server_name::restoring_provider;
+use crate::stamp::FileStamp;
 use crate::verify::{ClientVerifier, Rules, ServerVerifier};
 
 /// The minimum time between two checks for changed files.
@@ -95,8 +97,9 @@ impl Settings {
         }
 
         let provider = self.limits.provider();
-        let pair = |cert: &PathBuf, key: &PathBuf| match is_set(cert) {
-            true => files::key_pair(cert, key, &provider).map(|pair| Some(Arc::new(pair))),
+        let mut usage = Usage::default();
+        let mut pair = |cert: &PathBuf, key: &PathBuf| match is_set(cert) {
+            true => files::key_pair(cert, key, &provider, &mut usage).map(|pair| Some(Arc::new(pair))),
             false => Ok(None),
         };
         let server_pair = pair(&self.cert_file, &self.key_file)?;
@@ -107,14 +110,15 @@ impl Settings {
             common_names: self.allowed_cns.clone(),
             hostnames: self.allowed_hostnames.clone(),
             revoked: match is_set(&self.crl_file) {
-                true => files::revoked(&self.crl_file)?,
+                true => files::revoked(&self.crl_file, &mut usage)?,
                 false => Default::default(),
             },
         };
         let authorities = match is_set(&self.trusted_ca_file) {
-            true => files::authorities(&self.trusted_ca_file)?,
-            false => files::system_authorities(),
+            true => files::authorities(&self.trusted_ca_file, &mut usage)?,
+            false => files::system_authorities(&mut usage),
         };
+        usage.warn();
 
         let expires =
             server_pair.as_ref().and_then(|server_pair| server_pair.cert.first()).and_then(not_after);

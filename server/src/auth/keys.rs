@@ -12,6 +12,7 @@ use ring::{hmac, signature as scheme};
 use rsa::pkcs1::{DecodeRsaPrivateKey, DecodeRsaPublicKey, EncodeRsaPublicKey};
 use tokio_rustls::rustls::{self, SignatureScheme};
 use trilith_rpc::status::Status;
+use trilith_tls::ignored::Usage;
 use trilith_tls::pem;
 
 use super::key_formats;
@@ -47,12 +48,29 @@ pub(super) struct Files {
     /// The path of the private key, for error messages.
     pub(super) private_path: PathBuf,
     pub(super) public: Vec<u8>,
+    /// The path of the public key, for warnings.
+    pub(super) public_path: PathBuf,
 }
 
 const MISSING: &str = "auth: missing key data";
 const MISMATCH: &str = "auth: public and private keys don't match";
 
 impl Files {
+    /// Warns of all that the PEM files contain besides the two keys.
+    pub(super) fn warn_of_ignored_parts(&self) {
+        let mut usage = Usage::default();
+        usage.add_file(&self.private_path, &self.private);
+        usage.add_file(&self.public_path, &self.public);
+
+        if let Ok(der) = pem::private_key(&self.private, &self.private_path) {
+            usage.mark_used(&der);
+        }
+        if let Some(block) = pem::blocks(&self.public).unwrap_or_default().first() {
+            usage.mark_used(&block.der);
+        }
+        usage.warn();
+    }
+
     /// The private key without PEM and PKCS #8 around it.
     fn private(&self) -> Result<Option<Vec<u8>>, String> {
         if self.private.is_empty() {

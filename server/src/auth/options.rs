@@ -67,8 +67,14 @@ fn open_jwt(options: &[(&str, &str)]) -> Result<std::sync::Arc<Jwt>, String> {
         Some(text) => parse_duration(text).map_err(|_| format!("{INVALID}: ttl: {text}"))?.clamped(),
     };
     let private_path = option("priv-key").unwrap_or_default().into();
-    let files = Files { private: file("priv-key")?, private_path, public: file("pub-key")? };
+    let public_path = option("pub-key").unwrap_or_default().into();
+    let files = Files { private: file("priv-key")?, private_path, public: file("pub-key")?, public_path };
+
     let method = option("sign-method").unwrap_or_default();
-    let key = Key::open(method, &files).ok_or_else(|| format!("{INVALID}: sign-method: {method:?}"))?;
-    Ok(Jwt::new(method.to_owned(), key?, ttl))
+    let key = Key::open(method, &files).ok_or_else(|| format!("{INVALID}: sign-method: {method:?}"))??;
+    // A secret is the whole content of its file.
+    if !matches!(key, Key::Secret(_)) {
+        files.warn_of_ignored_parts();
+    }
+    Ok(Jwt::new(method.to_owned(), key, ttl))
 }

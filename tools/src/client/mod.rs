@@ -1,6 +1,6 @@
 //! The client of a cluster: tonic's stubs over the [`Channel`] of `trilith_net`. Its errors have etcd's messages.
 
-mod logger;
+pub(crate) mod logger;
 mod retry;
 mod stubs;
 mod watcher;

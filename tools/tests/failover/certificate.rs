@@ -1,4 +1,4 @@
-//! A command that runs as a service outlives its client certificate.
+//! A command that runs as a service outlives its client certificate. Any command warns of ignored parts of its files.
 
 use std::time::Instant;
 
@@ -62,4 +62,31 @@ fn a_watch_says_why_it_cannot_reconnect_until_its_certificate_is_renewed() {
     std::fs::copy(dir.join("new"), dir.join("old")).unwrap();
     watch.wait_for("available again");
     watch.wait_for("end of the script");
+}
+
+#[test]
+fn a_command_warns_once_of_a_ca_that_it_ignores() {
+    let dir = TempDir::new("ignored-ca");
+    let [first, second] =
+        ["a", "b"].map(|name| rcgen::generate_simple_self_signed([name.to_owned()]).unwrap());
+    let both = dir.join("both");
+    std::fs::write(&both, first.cert.pem() + &first.signing_key.serialize_pem()).unwrap();
+    let bundle = dir.join("bundle");
+    let mock = Mock::start(&[]);
+    mock.always("Put", answer(()));
+    let put = |ca: &[u8]| {
+        std::fs::write(&bundle, [first.cert.pem().as_bytes(), ca].concat()).unwrap();
+        let flags = format!("--cacert={} --cert={1} --key={1}", bundle.display(), both.display());
+        ctl(&[format!("http://{}", mock.endpoints[0])], &format!("put k v {flags}"))
+    };
+
+    assert_eq!(put(format!("# second\n{}", second.cert.pem()).as_bytes()), (0, "OK\n".to_owned()));
+
+    let (code, text) = put(second.cert.der());
+    assert_eq!((code, text.lines().count()), (0, 2), "{text}");
+    let line = first.cert.pem().lines().count() + 1;
+    assert!(
+        text.contains(&format!(r#""file":"{}","error":"line {line}: binary data"#, bundle.display())),
+        "{text}"
+    );
 }

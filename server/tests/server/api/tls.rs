@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -17,7 +18,7 @@ use trilith_net::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::url::Url;
-use trilith_testkit::{Rng, TempDir, free_address, under_load};
+use trilith_testkit::{Launcher, Process, Rng, TempDir, free_address, under_load};
 use trilith_tls::{Limits, Settings, Source};
 
 use crate::authority::{Authority, Files, Pair, expired, unchanged};
@@ -667,4 +668,55 @@ fn any_server_name_is_served_and_client_certificates_are_still_checked() {
         }
     }
     member.stop();
+}
+
+#[test]
+fn a_member_warns_once_of_each_file_with_an_ignored_part() {
+    let fixture = Fixture::new("ignored");
+    let append = |name: &str, part: &[u8]| {
+        let content = std::fs::read(fixture.files.path(name)).unwrap();
+        fixture.files.put(name, [&content, part].concat());
+    };
+    let other = Authority::new("another authority");
+    let utf16 = Vec::from_iter(other.pem().encode_utf16().flat_map(u16::to_le_bytes));
+    let (list, list_in_der) = fixture.authority.revoke(&[12]);
+    fixture.files.put("crl.pem", list);
+    fixture.files.pair("token", &other.pair("token", &[], 13, unchanged));
+    let token_key = std::fs::read(fixture.files.path("token.key")).unwrap();
+    append("ca.pem", &utf16);
+    append("server.crt", &other.pem().as_bytes()[..200]);
+    append("server.key", &token_key);
+    append("crl.pem", &list_in_der);
+    append("token.key", other.pem().as_bytes());
+
+    let address = free_address();
+    let mut command = Launcher::new(env!("CARGO_BIN_EXE_etcd"), &fixture.data, address).alone(free_address());
+    command.args([
+        format!("--listen-client-urls=https://{address}"),
+        format!("--advertise-client-urls=https://{address}"),
+        fixture.flag("--cert-file", "server.crt"),
+        fixture.flag("--key-file", "server.key"),
+        fixture.flag("--trusted-ca-file", "ca.pem"),
+        fixture.flag("--client-crl-file", "crl.pem"),
+        fixture.flag("--auth-token=jwt,sign-method=ES384,priv-key", "token.key"),
+    ]);
+    let member = Process::spawn(command);
+    let mut lines = member.wait_until_ready();
+    // The first handshake reads the files again.
+    let client = fixture.client("alice", &fixture.authority.pair("alice", &[], 11, unchanged));
+    block_on(async { drop(put(address, &client).await.unwrap()) });
+    member.signal(Signal::TERM);
+    lines.extend(member.wait().1);
+
+    lines.retain(|line| line.contains("ignoring a part"));
+    for (file, reason) in [
+        ("ca.pem", "UTF-16"),
+        ("server.crt", "has no end"),
+        ("server.key", "PRIVATE KEY is not used"),
+        ("crl.pem", "binary data"),
+        ("token.key", "CERTIFICATE is not used"),
+    ] {
+        assert!(lines.iter().any(|line| line.contains(file) && line.contains(reason)), "{file}: {lines:#?}");
+    }
+    assert_eq!(lines.len(), 5, "{lines:#?}");
 }

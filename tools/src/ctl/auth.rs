@@ -1,5 +1,7 @@
 //! `auth`, `user` and `role`: authentication, users, roles and permissions.
 
+use std::io::BufRead;
+
 use bytes::Bytes;
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::authpb::{Permission, UserAddOptions};
@@ -10,9 +12,11 @@ use crate::exit::Failure;
 use crate::key_range::{ZERO_KEY, prefix_range};
 use crate::login::Login;
 use crate::print::Answer;
-use crate::terminal::{print_out, prompt_password, read_line};
+use crate::terminal::{print_err, print_out, prompt_password, read_line};
 
 const ROOT: &str = "root";
+/// The consequence of an empty password for a new user.
+const ANYONE_LOGS_IN: &str = "anyone can log in as this user";
 
 /// Sends a request, and prints a success message.
 macro_rules! call_and_report {
@@ -68,6 +72,7 @@ pub(super) async fn init(session: &Session) -> Result<(), Failure> {
     }
     let user = pb::AuthUserAddRequest { name: root(), password: password.clone(), ..Default::default() };
     client.call(client.auth().user_add(user)).await.map_err(Failure::error)?;
+    warn_if_blank(ROOT, password, ANYONE_LOGS_IN);
     // The role root can be granted without existing.
     let grant = pb::AuthUserGrantRoleRequest { user: root(), role: root() };
     client.call(client.auth().user_grant_role(grant)).await.map_err(Failure::error)?;
@@ -103,16 +108,67 @@ pub(super) async fn user_add(session: &Session) -> Result<(), Failure> {
             (given, password)
         }
     };
-    let options = Some(UserAddOptions { no_password: flags.bool("no-password") });
-    let request = pb::AuthUserAddRequest { name: name.clone(), password, options, ..Default::default() };
-    call_and_report!(session, user_add, request, "User {name} created")
+    let no_password = flags.bool("no-password");
+    let options = Some(UserAddOptions { no_password });
+    let request = pb::AuthUserAddRequest {
+        name: name.clone(),
+        password: password.clone(),
+        options,
+        ..Default::default()
+    };
+    call_and_report!(session, user_add, request, "User {name} created")?;
+
+    if !no_password {
+        warn_if_blank(&name, &password, ANYONE_LOGS_IN);
+    }
+    Ok(())
 }
 
 pub(super) async fn user_passwd(session: &Session) -> Result<(), Failure> {
     let [name] = session.exactly("user passwd command requires user name as its argument")?;
     let password = new_password(session, &name)?;
-    let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-    call_and_report!(session, user_change_password, request, "Password updated")
+    let request = pb::AuthUserChangePasswordRequest {
+        name: name.clone(),
+        password: password.clone(),
+        ..Default::default()
+    };
+    call_and_report!(session, user_change_password, request, "Password updated")?;
+
+    // Unlike for a new user, the server stores no hash of an empty password here.
+    warn_if_blank(&name, &password, "no password logs in as this user any more");
+    Ok(())
+}
+
+/// Warns that a user has been given an empty password, which etcd accepts. `if_empty` is the consequence. An editor
+/// may have saved an empty file with white space or with a byte-order mark.
+fn warn_if_blank(name: &str, password: &str, if_empty: &str) {
+    let problem = if password.is_empty() {
+        format!("is empty, so {if_empty}")
+    } else if password.chars().all(|c| c.is_whitespace() || c == '\u{feff}') {
+        "is empty except for invisible characters, so anyone can guess it".to_owned()
+    } else {
+        return;
+    };
+    print_err(format_args!("Warning: the password of {name:?} {problem}; set one with 'user passwd'"));
+}
+
+/// Reads a password as a line of standard input, and warns if other text has arrived with it. It does not wait for
+/// more input, which may never come.
+fn read_password_line() -> std::io::Result<String> {
+    let arrived = String::from_utf8_lossy(std::io::stdin().lock().fill_buf()?).into_owned();
+    // At the end of the input, a terminal would let the next read wait again.
+    if arrived.is_empty() {
+        return Ok(arrived);
+    }
+
+    let password = read_line()?;
+    // Scripts often repeat the password, as a confirmation.
+    if arrived.lines().skip(1).any(|line| !line.trim().is_empty() && line != password) {
+        print_err(format_args!(
+            "Warning: the password is only the first line of standard input; the rest is ignored"
+        ));
+    }
+    Ok(password)
 }
 
 /// Reads a new password: twice from the terminal, or once as a line of standard input.
@@ -122,7 +178,7 @@ pub(super) async fn user_passwd(session: &Session) -> Result<(), Failure> {
 fn new_password(session: &Session, name: &str) -> Result<String, Failure> {
     let failed = |error| Failure::bad_args(format_args!("failed to ask password: {error}"));
     if !session.flags.bool("interactive") {
-        return read_line().map_err(failed);
+        return read_password_line().map_err(failed);
     }
     let ask = |prompt: String| prompt_password(&mut std::io::stdout(), &prompt).map_err(failed);
     let password = ask(format!("Password of {name}: "))?;

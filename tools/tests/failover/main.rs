@@ -6,6 +6,7 @@ mod certificate;
 mod lock;
 mod members;
 mod mock;
+mod passwords;
 mod signals;
 mod snapshot;
 

@@ -1,12 +1,22 @@
 //! `member list`, `add`, `remove`, `update` and `promote`; `move-leader`.
+//!
+//! `member remove` and `move-leader` also take a name. A name such as `db1` is a valid ID too, so an argument is tried
+//! as an ID first: it counts as a name only if no member has that ID.
+
+use std::io::IsTerminal;
 
 use trilith_gocompat::{parse_uint, quote};
 use trilith_proto::etcdserverpb as pb;
 
 use super::{Session, kv};
+use crate::client::Client;
 use crate::exit::Failure;
 use crate::print::{Answer, Format};
-use crate::terminal::print_out;
+use crate::terminal::{print_err, print_out};
+
+const NO_ID: &str = "member ID is not provided";
+/// The errors of `member remove` and `move-leader` for an ID that no member has.
+const UNKNOWN_ID_ERRORS: [&str; 2] = ["etcdserver: member not found", "etcdserver: bad leader transferee"];
 
 pub(super) async fn list(session: &Session) -> Result<(), Failure> {
     let linearizable = kv::linearizable(&session.flags)?;
@@ -69,10 +79,10 @@ fn initial_cluster(answer: &pb::MemberAddResponse, name: &str) -> String {
 }
 
 pub(super) async fn remove(session: &Session) -> Result<(), Failure> {
-    let id = member_id(session)?;
+    let [member] = session.exactly(NO_ID)?;
     let client = session.connect().await?;
-    let request = pb::MemberRemoveRequest { id };
-    let answer = client.call(client.cluster().member_remove(request)).await.map_err(Failure::error)?;
+    let remove = async |id| client.call(client.cluster().member_remove(pb::MemberRemoveRequest { id })).await;
+    let (id, answer) = call_for_member(&client, &member, parse_id(&member), remove).await?;
     session.print(&Answer::MemberRemove(id, &answer))
 }
 
@@ -97,7 +107,6 @@ pub(super) async fn promote(session: &Session) -> Result<(), Failure> {
 /// leads.
 pub(super) async fn move_leader(session: &Session) -> Result<(), Failure> {
     let [target] = session.exactly("move-leader command needs 1 argument")?;
-    let target = parse_uint(&target, 16).map_err(Failure::bad_args)?;
 
     let endpoints = &session.config.endpoints;
     for endpoint in endpoints {
@@ -105,20 +114,85 @@ pub(super) async fn move_leader(session: &Session) -> Result<(), Failure> {
         let status = client.call(client.maintenance().status(pb::StatusRequest {})).await;
         let status = status.map_err(Failure::error)?;
         if status.header.is_some_and(|header| header.member_id == status.leader) {
-            let request = pb::MoveLeaderRequest { target_id: target };
-            let answer = client.call(client.maintenance().move_leader(request)).await;
-            let answer = answer.map_err(Failure::error)?;
-            return session.print(&Answer::MoveLeader(status.leader, target, &answer));
+            let transfer = async |target_id| {
+                client.call(client.maintenance().move_leader(pb::MoveLeaderRequest { target_id })).await
+            };
+            let as_id = parse_uint(&target, 16).map_err(Failure::bad_args);
+            let (id, answer) = call_for_member(&client, &target, as_id, transfer).await?;
+            return session.print(&Answer::MoveLeader(status.leader, id, &answer));
         }
     }
 
     Err(Failure::bad_args(format_args!("no leader endpoint given at [{}]", endpoints.join(" "))))
 }
 
+/// Calls `request` with the ID of the member that `argument` stands for, and returns that ID with the response.
+/// `as_id` is the result of parsing the argument. If it is neither an ID nor a name, the error is that of etcd's tool.
+async fn call_for_member<T>(
+    client: &Client,
+    argument: &str,
+    as_id: Result<u64, Failure>,
+    request: impl AsyncFn(u64) -> Result<T, String>,
+) -> Result<(u64, T), Failure> {
+    let given_id = as_id.as_ref().ok().copied();
+    let unknown = match as_id {
+        Ok(id) => match request(id).await {
+            Ok(response) => return Ok((id, response)),
+            Err(error) if UNKNOWN_ID_ERRORS.contains(&error.as_str()) => Failure::error(error),
+            Err(error) => return Err(Failure::error(error)),
+        },
+        Err(failure) => failure,
+    };
+    // Members that have never started have an empty name.
+    if argument.is_empty() {
+        return Err(unknown);
+    }
+
+    // An outdated list could lack a second member with the name.
+    let list = client.call(client.cluster().member_list(pb::MemberListRequest { linearizable: true })).await;
+    let members = match list {
+        Ok(list) => list.members,
+        Err(_) if given_id.is_some() => return Err(unknown),
+        Err(error) => return Err(Failure::error(error)),
+    };
+    // `move-leader` refuses the ID of a learner with the same error as an unknown one.
+    if members.iter().any(|member| Some(member.id) == given_id) {
+        return Err(unknown);
+    }
+
+    let Some(id) = find_by_name(&members, argument)? else {
+        // Scripts see only what etcd's tool prints.
+        if std::io::stderr().is_terminal() {
+            print_err(format_args!("No member has the name or ID {argument:?}; see 'member list'."));
+        }
+        return Err(unknown);
+    };
+    Ok((id, request(id).await.map_err(Failure::error)?))
+}
+
+/// The ID of the member with a name. Fails if there are several.
+fn find_by_name(members: &[pb::Member], name: &str) -> Result<Option<u64>, Failure> {
+    let ids = Vec::from_iter(members.iter().filter(|member| member.name == name).map(|member| member.id));
+    match ids[..] {
+        [] => Ok(None),
+        // A gRPC proxy lists only the proxies, all with this ID.
+        [0, ..] => Err(Failure::bad_args(format_args!("{name:?} is a proxy; connect to a member"))),
+        [id] => Ok(Some(id)),
+        _ => {
+            let ids = Vec::from_iter(ids.iter().map(|id| format!("{id:x}"))).join(", ");
+            Err(Failure::bad_args(format_args!("several members have the name {name:?}; use an ID: {ids}")))
+        }
+    }
+}
+
 fn member_id(session: &Session) -> Result<u64, Failure> {
-    let [id] = session.exactly("member ID is not provided")?;
+    let [id] = session.exactly(NO_ID)?;
+    parse_id(&id)
+}
+
+fn parse_id(id: &str) -> Result<u64, Failure> {
     let bad = |reason| Failure::bad_args(format_args!("bad member ID arg ({reason}), expecting ID in Hex"));
-    parse_uint(&id, 16).map_err(bad)
+    parse_uint(id, 16).map_err(bad)
 }
 
 pub(super) fn peer_urls(session: &Session) -> Result<Vec<String>, Failure> {

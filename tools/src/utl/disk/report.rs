@@ -14,6 +14,8 @@ use super::workload::Workload;
 const QUANTILE_NAMES: [&str; QUANTILES.len()] = ["p50", "p90", "p99", "p99.9", "p99.99"];
 /// About how long a printed `benchmark` command runs.
 const BENCHMARK_SECONDS: f64 = 2.0;
+/// The width that a table aims at in a pipe, whose output often ends up on a terminal.
+const PIPE_COLUMNS: usize = 80;
 
 pub(super) struct Report {
     pub(super) dir: PathBuf,
@@ -66,6 +68,11 @@ impl Report {
     }
 
     pub(super) fn simple(&self) -> String {
+        self.text(crate::terminal::columns())
+    }
+
+    /// The report for a terminal of this width, or for a pipe. The tables need at most 80 columns.
+    fn text(&self, width: Option<usize>) -> String {
         let titles = [&["Latency, ms"][..], &QUANTILE_NAMES, &["max", "stalls", "ops/s", "samples"]].concat();
         let mut rows = Vec::new();
         for (workload, latencies) in self.measured() {
@@ -73,27 +80,28 @@ impl Report {
             let fio = self.fio.iter().find(|(other, _)| *other == workload);
             rows.extend(fio.map(|(_, latencies)| latency_row("  with fio", latencies)));
         }
-        let mut lines = vec![table(&titles, &rows, |cells| {
-            cells[1..].iter().fold(format!("{:<13}", cells[0]), |line, cell| format!("{line} {cell:>7}"))
-        })];
+        let mut lines = vec![table(&titles, &rows, width)];
         lines.push(format!("The log's ops/s are syncs per second. A stall lasts {STALL:?} or more."));
         lines.push("A percentile shows \"-\" if it needs more samples: raise --duration.\n".to_owned());
 
         lines.push("Puts per second".to_owned());
         let rows = Vec::from_iter(self.puts().map(|((clients, limit), predicted)| {
             let rate = predicted.map_or("-".to_owned(), |rate| rate.to_string());
-            let command = predicted.map(|rate| benchmark(clients, rate)).unwrap_or_default();
-            vec![clients.to_string(), limit.to_string(), rate, command]
+            vec![clients.to_string(), limit.to_string(), rate]
         }));
-        lines.push(table(&["clients", "upper bound", "predicted", ""], &rows, |cells| {
-            format!("{:>7} {:>12} {:>10}  {}", cells[0], cells[1], cells[2], cells[3])
-        }));
+        lines.push(table(&["clients", "upper bound", "predicted"], &rows, width));
         lines.push("Upper bound: the log alone, with one put of each client in every sync.".to_owned());
         if let Some(Prediction { server, .. }) = &self.prediction {
             lines.push(format!(
                 "Predicted: the median of {ROUNDS} short trials against a scratch member on this disk,"
             ));
             lines.push(format!("run with {server:?} and local clients."));
+
+            // The commands are not in the table, whose line breaks would be pasted with them.
+            lines.push("To compare a running member with the predictions:".to_owned());
+            for ((clients, _), predicted) in self.puts() {
+                lines.extend(predicted.map(|rate| format!("  {}", benchmark(clients, rate))));
+            }
         }
 
         lines.push(String::new());
@@ -140,18 +148,41 @@ fn benchmark(clients: usize, rate: f64) -> String {
     )
 }
 
-/// Formats the titles and each row with `line`, within the width of the terminal.
-fn table(titles: &[&str], rows: &[Vec<String>], line: fn(&[&str]) -> String) -> String {
-    let text = crate::print::fit(titles, rows, crate::terminal::columns(), |titles, rows| {
-        let rows = rows.iter().map(|row| line(&Vec::from_iter(row.iter().map(String::as_str))));
-        Vec::from_iter([line(titles)].into_iter().chain(rows)).join("\n")
-    });
+/// Formats a table within the width of the terminal, if there is one.
+fn table(titles: &[&str], rows: &[Vec<String>], width: Option<usize>) -> String {
+    let text = crate::print::fit(titles, rows, width, |titles, rows| align(titles, rows, width));
     Vec::from_iter(text.lines().map(str::trim_end)).join("\n")
+}
+
+/// Aligns the first column to the left, and the others to the right. Two spaces separate them, or one if the table
+/// would otherwise be wider than the terminal.
+fn align(titles: &[&str], rows: &[Vec<String>], width: Option<usize>) -> String {
+    let mut lines = vec![Vec::from_iter(titles.iter().map(|title| (*title).to_owned()))];
+    lines.extend_from_slice(rows);
+    for column in 0..titles.len() {
+        let widest = lines.iter().map(|line| line[column].len()).max().unwrap_or(0);
+        for cell in lines.iter_mut().map(|line| &mut line[column]) {
+            *cell = if column == 0 { format!("{cell:widest$}") } else { format!("{cell:>widest$}") };
+        }
+    }
+
+    let has_room = lines[0].join("  ").len() <= width.unwrap_or(PIPE_COLUMNS);
+    let gap = if has_room { "  " } else { " " };
+    Vec::from_iter(lines.iter().map(|line| line.join(gap))).join("\n")
+}
+
+/// Formats a time in milliseconds. A longer one gets fewer decimals, so that a slow disk does not widen the table.
+fn milliseconds(seconds: f64) -> String {
+    match seconds * 1e3 {
+        millis @ ..10.0 => format!("{millis:.3}"),
+        millis @ ..1000.0 => format!("{millis:.1}"),
+        millis => format!("{millis:.0}"),
+    }
 }
 
 fn latency_row(title: &str, found: &Latencies) -> Vec<String> {
     let times = found.seconds.into_iter().chain([Some(found.max_seconds)]);
-    let times = times.map(|seconds| Some(format!("{:.3}", seconds? * 1e3)));
+    let times = times.map(|seconds| seconds.map(milliseconds));
     let counts = [found.stalls, Some(found.per_second.round() as u64), Some(found.samples)];
     let cells = times.chain(counts.map(|count| Some(count?.to_string())));
     [title.to_owned()].into_iter().chain(cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))).collect()
@@ -168,4 +199,41 @@ fn latency_objects<'a>(all: impl Iterator<Item = (Workload, &'a Latencies)>) -> 
         })
     };
     all.map(|(workload, found)| (workload.name().to_owned(), object(found))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tables_of_fast_and_of_slow_disks_fit_80_columns() {
+        for (seconds, shown) in [(0.000_123, "0.123"), (0.456_7, "456.7"), (61.0, "61000")] {
+            let latencies = || Latencies {
+                seconds: [Some(seconds); QUANTILES.len()],
+                max_seconds: seconds,
+                stalls: Some(123_456),
+                per_second: 1_234_567.0,
+                samples: 12_345_678_901,
+            };
+            let report = Report {
+                dir: "/data".into(),
+                in_memory: false,
+                uring: Some(latencies()),
+                sync: latencies(),
+                reads: latencies(),
+                fio: vec![(Workload::Sync, latencies())],
+                limits: [1e7; CLIENTS.len()],
+                prediction: Some(Prediction { server: "etcd".into(), puts_per_second: [1e6; CLIENTS.len()] }),
+                notes: Vec::new(),
+            };
+
+            let text = report.text(Some(80));
+            let lines = Vec::from_iter(text.lines().take_while(|line| !line.starts_with("Suggested")));
+            assert!(lines.iter().all(|line| line.len() <= 80), "{text}");
+            assert!(lines[..5].iter().all(|line| line.len() == lines[0].len()), "{text}");
+            let cells = [&["log_io_uring"][..], &[shown; 6], &["123456", "1234567", "12345678901"]].concat();
+            assert_eq!(Vec::from_iter(lines[1].split_whitespace()), cells);
+            assert!(lines.iter().any(|line| line.trim() == benchmark(1000, 1e6)), "{text}");
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! Which requests `etcdctl` repeats, against scripted endpoints. `tests/foreign/maintenance.sh` uses real members.
 #![cfg(test)]
 
+mod activity;
 mod addresses;
 mod certificate;
 mod lock;

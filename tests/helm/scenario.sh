@@ -42,6 +42,9 @@ settles() {
 check_files() {
     local release
     release=$(etcd --version | sed -n 's/^Trilith Version: //p')
+    # Flux drops symbolic links, so the chart has copies.
+    [ -z "$(find "$REPOSITORY/packaging/helm" -type l)" ]
+    diff --recursive "$REPOSITORY"/packaging/{,helm/}monitoring >&2
     helm package "$REPOSITORY/packaging/helm" 2>&1
     CHART=trilith-$release.tgz
     helm lint --strict "$CHART"

@@ -1,4 +1,9 @@
-# docs/helm.md has the procedures. NAME stands for the name of the Helm release.
+# docs/helm.md has the procedures.
+
+# NAME, the name of the StatefulSet, begins all other names. It is fullnameOverride, or else RELEASE-nameOverride, or
+# else the name of the Helm release. A subchart needs one of the two. They cannot change later.
+nameOverride: ""
+fullnameOverride: ""
 
 # 1, 3, 5, 7 or 9. Change it with `helm upgrade`, never with `kubectl scale`.
 members: 3
@@ -84,13 +89,28 @@ disruptionBudget: {enabled: true, maxUnavailable: 1}
 
 # required, preferred or none.
 spread: {nodes: preferred, zones: preferred}
+# A podAntiAffinity replaces spread.nodes. The jobs take only the nodeAffinity.
+affinity: {}
+
+# The service NAME-client.
+service:
+  # ClusterIP, NodePort or LoadBalancer. If it is empty, Helm leaves the type alone, which is ClusterIP at first.
+  type: ""
+  labels: {}
+  annotations: {}
+
+# For all objects but the claims. Pods get these labels too. The label `app` is the chart's own.
+commonLabels: {}
+commonAnnotations: {}
+# For the pods of members and jobs.
+podLabels: {}
+podAnnotations: {}
 
 clusterDomain: cluster.local
 serviceAccountName: ""
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
-podAnnotations: {}
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532

@@ -48,7 +48,8 @@ spec:
         resources: {requests: {storage: 10Gi}}
   template:
     metadata:
-      labels: {app: trilith}
+      labels:
+        app: trilith
     spec:
       automountServiceAccountToken: false
       # A service named etcd would otherwise set ETCD_ variables.

@@ -1,15 +1,41 @@
+{{- /* The name of the StatefulSet. All other names begin with it. */}}
+{{- define "trilith.name" }}
+  {{- if .Values.fullnameOverride }}{{ .Values.fullnameOverride }}
+  {{- else if .Values.nameOverride }}{{ .Release.Name }}-{{ .Values.nameOverride }}
+  {{- else }}{{ .Release.Name }}
+  {{- end }}
+{{- end }}
+
+{{- /* The `metadata` of an object. Takes `root`, a `name`, and optionally its own `labels` and `annotations`. */}}
+{{- define "trilith.metadata" -}}
+metadata:
+  name: {{ .name }}
+  {{- with merge (dict) (.labels | default dict) (.root.Values.commonLabels | default dict) }}
+  labels: {{ toJson . }}
+  {{- end }}
+  {{- with merge (dict) (.annotations | default dict) (.root.Values.commonAnnotations | default dict) }}
+  annotations: {{ toJson . }}
+  {{- end }}
+{{- end }}
+
+{{- /* The labels of every pod, as JSON. */}}
+{{- define "trilith.podLabels" }}
+  {{- merge (dict) (.Values.podLabels | default dict) (.Values.commonLabels | default dict) | toJson }}
+{{- end }}
+
 {{- define "trilith.scheme" }}{{ ternary "https" "http" .Values.tls.enabled }}{{ end }}
 {{- define "trilith.serverSecret" }}
-  {{- .Values.tls.serverSecret | default (print .Release.Name "-server-tls") }}
+  {{- .Values.tls.serverSecret | default (print (include "trilith.name" .) "-server-tls") }}
 {{- end }}
 {{- define "trilith.peerSecret" }}
-  {{- .Values.tls.peerSecret | default (print .Release.Name "-peer-tls") }}
+  {{- .Values.tls.peerSecret | default (print (include "trilith.name" .) "-peer-tls") }}
 {{- end }}
 
 {{- /* An issuer may sign clients' certificates too, so its signature alone must not admit a peer. */}}
 {{- define "trilith.peerCommonName" }}
   {{- if .Values.tls.peerCommonName }}{{ .Values.tls.peerCommonName }}
-  {{- else if .Values.tls.certManager.issuerRef }}{{ print "peer." .Release.Name "." .Release.Namespace | trunc 64 }}
+  {{- else if .Values.tls.certManager.issuerRef }}
+    {{- print "peer." (include "trilith.name" .) "." .Release.Namespace | trunc 64 }}
   {{- end }}
 {{- end }}
 
@@ -17,7 +43,7 @@
 {{- define "trilith.password" }}
   {{- with .Values.auth }}
     {{- if or .rootPassword .existingSecret }}
-      {{- $secret := .existingSecret | default (print $.Release.Name "-root") }}
+      {{- $secret := .existingSecret | default (print (include "trilith.name" $) "-root") }}
       {{- dict "secretKeyRef" (dict "name" $secret "key" .secretKey) | toJson }}
     {{- end }}
   {{- end }}
@@ -25,8 +51,9 @@
 
 {{- /* The members' client URLs, as part of a quoted string. */}}
 {{- define "trilith.endpoints" }}
+  {{- $name := include "trilith.name" . }}
   {{- range $n := until (int .Values.members) }}
-    {{- if $n }}{{ ",\\\n" }}{{ end }}{{ include "trilith.scheme" $ }}://{{ $.Release.Name }}-{{ $n }}.$(DOMAIN):2379
+    {{- if $n }}{{ ",\\\n" }}{{ end }}{{ include "trilith.scheme" $ }}://{{ $name }}-{{ $n }}.$(DOMAIN):2379
   {{- end }}
 {{- end }}
 
@@ -41,7 +68,7 @@
 - --initial-advertise-peer-urls={{ $scheme }}://$(POD).$(DOMAIN):2380
 - "--initial-cluster=
   {{- range $n := until (int .Values.members) }}
-    {{- $pod := print $.Release.Name "-" $n }}
+    {{- $pod := print (include "trilith.name" $) "-" $n }}
     {{- if $n }}{{ ",\\\n  " }}{{ end }}{{ $pod }}={{ $scheme }}://{{ $pod }}.$(DOMAIN):2380
   {{- end }}"
 {{- if .Values.tls.enabled }}
@@ -79,7 +106,7 @@ env:
   - name: NAMESPACE
     valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
   - name: DOMAIN
-    value: {{ .Release.Name }}.$(NAMESPACE).svc
+    value: {{ include "trilith.name" . }}.$(NAMESPACE).svc
 {{- end }}
 
 {{- /* What a member and its restore share. It continues `env`, and the caller may continue `volumeMounts`. */}}
@@ -103,15 +130,6 @@ volumeMounts:
   {{- end }}
   {{- range .Values.extraVolumeMounts }}
   - {{ toJson . }}
-  {{- end }}
-{{- end }}
-
-{{- /* The number of members before this upgrade; empty if Helm cannot see a StatefulSet. */}}
-{{- define "trilith.currentMembers" }}
-  {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-    {{- range (first .spec.template.spec.containers).command }}
-      {{- if hasPrefix "--initial-cluster=" . }}{{ splitList "," . | len }}{{ end }}
-    {{- end }}
   {{- end }}
 {{- end }}
 

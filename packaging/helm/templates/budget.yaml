@@ -1,9 +1,9 @@
+{{- $name := include "trilith.name" . }}
 {{- if .Values.disruptionBudget.enabled }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata:
-  name: {{ .Release.Name }}
+{{ include "trilith.metadata" (dict "root" $ "name" $name) }}
 spec:
   maxUnavailable: {{ .Values.disruptionBudget.maxUnavailable }}
-  selector: {matchLabels: {app: {{ .Release.Name }}}}
+  selector: {matchLabels: {app: {{ $name }}}}
 {{- end }}

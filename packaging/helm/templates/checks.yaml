@@ -1,12 +1,16 @@
 {{- /* Refuses values that contradict each other, or the running cluster. Renders nothing. */}}
+{{- $name := include "trilith.name" . }}
 {{- $tls := .Values.tls }}
 {{- $restore := .Values.restore }}
 {{- $members := int .Values.members }}
-{{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" .Release.Name) }}
-  {{- fail "the release's name must begin with a letter, and have at most 52 letters, digits and hyphens" }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" $name) }}
+  {{- fail (printf "the name %s must begin with a letter, and have at most 52 letters, digits and hyphens" $name) }}
 {{- end }}
-{{- if not (kindIs "string" (fromYaml (print "name: " .Release.Name)).name) }}
-  {{- fail "YAML takes the release's name for a boolean or null; choose another" }}
+{{- if not (kindIs "string" (fromYaml (print "name: " $name)).name) }}
+  {{- fail (printf "YAML takes the name %s for a boolean or null; choose another" $name) }}
+{{- end }}
+{{- if hasKey (include "trilith.podLabels" . | fromJson) "app" }}
+  {{- fail "the label app selects the members; remove it from commonLabels and podLabels" }}
 {{- end }}
 {{- if and (not $tls.enabled) (or $tls.serverSecret $tls.peerSecret $tls.certManager.issuerRef) }}
   {{- fail "certificates are configured, but TLS is off; set tls.enabled" }}
@@ -28,7 +32,7 @@
   {{- fail "disruptionBudget.maxUnavailable would allow the loss of the quorum; lower it" }}
 {{- end }}
 
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
   {{- $pod := .spec.template.spec }}
   {{- if ne $tls.enabled (has "--peer-client-cert-auth" (first $pod.containers).command) }}
     {{- fail "tls.enabled cannot change, because the cluster stores its peer URLs; restore into a new release" }}
@@ -40,10 +44,16 @@
     {{- if or $restore.url $restore.snapshot }}
       {{- fail "new members would restore instead of joining; clear restore.url and restore.snapshot" }}
     {{- end }}
-    {{- range list (print "data-" $.Release.Name "-" .) (print "log-" $.Release.Name "-" .) }}
+    {{- range list (print "data-" $name "-" .) (print "log-" $name "-" .) }}
       {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace . }}
         {{- fail (printf "the claim %s has the data of a removed member; delete it first" .) }}
       {{- end }}
+    {{- end }}
+  {{- end }}
+{{- else }}
+  {{- if .Release.IsUpgrade }}
+    {{- with include "trilith.formerName" . }}
+      {{- fail (printf "a new name would replace the cluster by an empty one; set fullnameOverride to %s" .) }}
     {{- end }}
   {{- end }}
 {{- end }}

@@ -1,21 +1,19 @@
+{{- $name := include "trilith.name" . }}
 {{- with .Values.auth.rootPassword }}
 apiVersion: v1
 kind: Secret
-metadata:
-  name: {{ $.Release.Name }}-root
+{{ include "trilith.metadata" (dict "root" $ "name" (print $name "-root")) }}
 data:
   {{ quote $.Values.auth.secretKey }}: {{ b64enc . | quote }}
 {{- end }}
 
 {{- with $issuer := .Values.tls.certManager.issuerRef }}
-{{- $name := $.Release.Name }}
 {{- $domain := print $.Release.Namespace ".svc" }}
 {{- range list "server" "peer" }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata:
-  name: {{ $name }}-{{ . }}
+{{ include "trilith.metadata" (dict "root" $ "name" (print $name "-" .)) }}
 spec:
   secretName: {{ include (print "trilith." . "Secret") $ | quote }}
   issuerRef: {{ toJson $issuer }}

@@ -1,4 +1,5 @@
 {{- /* Jobs that run etcdctl. Each may be repeated. */}}
+{{- $name := include "trilith.name" . }}
 {{- $members := int .Values.members }}
 {{- $jobs := dict }}
 
@@ -14,24 +15,21 @@ such hook, because it may be the cure for a lost quorum. A rollback renders noth
 {{- if lt $members $membersMax }}
   {{- $args := list "member" "retire" }}
   {{- range untilStep $members $membersMax 1 }}
-    {{- $args = printf "%s://%s-%d.$(DOMAIN):2380" (include "trilith.scheme" $) $.Release.Name . | append $args }}
+    {{- $args = printf "%s://%s-%d.$(DOMAIN):2380" (include "trilith.scheme" $) $name . | append $args }}
   {{- end }}
   {{- $shrinks := gt (include "trilith.currentMembers" . | int) $members }}
   {{- $events := ternary "pre-upgrade,pre-rollback" "pre-rollback" $shrinks }}
   {{- $_ := set $jobs "retire" (dict "events" $events "args" $args) }}
 {{- end }}
 
-{{- range $name, $job := $jobs }}
+{{- range $purpose, $job := $jobs }}
 ---
 apiVersion: batch/v1
 kind: Job
-metadata:
-  name: {{ $.Release.Name }}-{{ $name }}
-  annotations:
-    helm.sh/hook: {{ $job.events }}
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{- $hook := dict "helm.sh/hook" $job.events "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{ include "trilith.metadata" (dict "root" $ "name" (print $name "-" $purpose) "annotations" $hook) }}
 spec:
-  {{- if eq $name "retire" }}
+  {{- if eq $purpose "retire" }}
   # It must not remove members after Helm has given up.
   activeDeadlineSeconds: 240
   {{- else }}
@@ -39,12 +37,15 @@ spec:
   backoffLimit: 1000
   {{- end }}
   template:
-    {{- with $.Values.podAnnotations }}
-    metadata: {annotations: {{ toJson . }}}
-    {{- end }}
+    metadata:
+      labels: {{ include "trilith.podLabels" $ }}
+      annotations: {{ $.Values.podAnnotations | default dict | toJson }}
     spec:
       restartPolicy: OnFailure
       {{- include "trilith.pod" $ | nindent 6 }}
+      {{- with ($.Values.affinity).nodeAffinity }}
+      affinity: {nodeAffinity: {{ toJson . }}}
+      {{- end }}
       containers:
         - name: etcdctl
           command: {{ prepend $job.args "etcdctl" | toJson }}

@@ -1,22 +1,20 @@
-{{- $scheme := include "trilith.scheme" . }}
-{{- $selector := printf "{matchLabels: {app: %s}}" .Release.Name }}
-{{- $restores := or .Values.restore.url .Values.restore.snapshot }}
-{{- $dataAccess := include "trilith.dataAccess" . | trimPrefix "\n" }}
+{{- $name := include "trilith.name" . }}
+{{- /* A later upgrade reads this, to find the cluster under another name. */}}
+{{- $annotations := dict "trilith/chart" .Chart.Name }}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ .Release.Name }}
+{{ include "trilith.metadata" (dict "root" $ "name" $name "annotations" $annotations) }}
 spec:
-  serviceName: {{ .Release.Name }}
+  serviceName: {{ $name }}
   # Must match --initial-cluster. Changing it does not add or remove members.
   replicas: {{ .Values.members }}
   # The first member is not ready until the others run.
   podManagementPolicy: Parallel
-  selector: {{ $selector }}
+  selector: {matchLabels: {app: {{ $name }}}}
   volumeClaimTemplates:
-    {{- range $name, $volume := .Values.storage }}
-    {{- if or (eq $name "data") $volume.enabled }}
-    - metadata: {name: {{ $name }}}
+    {{- range $purpose, $volume := .Values.storage }}
+    {{- if or (eq $purpose "data") $volume.enabled }}
+    - metadata: {name: {{ $purpose }}}
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ $volume.size }}}}
@@ -25,159 +23,4 @@ spec:
         {{- end }}
     {{- end }}
     {{- end }}
-  template:
-    metadata:
-      labels: {app: {{ .Release.Name }}}
-      {{- with .Values.podAnnotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
-    spec:
-      {{- include "trilith.pod" . | nindent 6 }}
-      {{- /* No second spread constraint: the scheduler would ignore both for nodes without a zone. */}}
-      {{- if ne .Values.spread.nodes "none" }}
-      {{- $term := printf "{topologyKey: kubernetes.io/hostname, labelSelector: %s}" $selector }}
-      affinity:
-        podAntiAffinity:
-          {{ .Values.spread.nodes }}DuringSchedulingIgnoredDuringExecution:
-            {{- if eq .Values.spread.nodes "required" }}
-            - {{ $term }}
-            {{- else }}
-            - weight: 100
-              podAffinityTerm: {{ $term }}
-            {{- end }}
-      {{- end }}
-      {{- if ne .Values.spread.zones "none" }}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: topology.kubernetes.io/zone
-          whenUnsatisfiable: {{ eq .Values.spread.zones "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
-          labelSelector: {{ $selector }}
-      {{- end }}
-      {{- if or .Values.tls.enabled $restores .Values.extraVolumes }}
-      volumes:
-        {{- if .Values.tls.enabled }}
-        - {name: server-tls, secret: {secretName: {{ include "trilith.serverSecret" . | quote }}}}
-        - {name: peer-tls, secret: {secretName: {{ include "trilith.peerSecret" . | quote }}}}
-        {{- end }}
-        {{- if $restores }}
-        - {name: restore-tmp, emptyDir: {}}
-        {{- with .Values.restore.identitySecret }}
-        # Optional, so that pods still start after the key has been removed from the cluster.
-        - {name: restore-identity, secret: {secretName: {{ quote . }}, optional: true}}
-        {{- end }}
-        {{- end }}
-        {{- range .Values.extraVolumes }}
-        - {{ toJson . }}
-        {{- end }}
-      {{- end }}
-      {{- if $restores }}
-      {{- with .Values.restore }}
-      initContainers:
-        - name: restore
-          {{- include "trilith.container" $ | nindent 10 }}
-          {{- $dataAccess | nindent 10 }}
-            - {name: restore-tmp, mountPath: /tmp}
-            {{- if $.Values.tls.enabled }}
-            - {name: peer-tls, mountPath: /etc/trilith/peer, readOnly: true}
-            {{- end }}
-            {{- if .identitySecret }}
-            - {name: restore-identity, mountPath: /etc/trilith/age, readOnly: true}
-            {{- end }}
-          command:
-            - etcdutl
-            - {{ empty .url | ternary "snapshot" "backup" }}
-            - restore
-            - {{ or .url .snapshot | quote }}
-            - --if-needed
-            {{- include "trilith.memberFlags" $ | nindent 12 }}
-            {{- range $flag, $value := dict "to-revision" (int64 .toRevision) "to-time" .toTime "chain" .chain }}
-            {{- if $value }}
-            - {{ print "--" $flag "=" $value | quote }}
-            {{- end }}
-            {{- end }}
-            {{- if int64 .bumpRevision }}
-            - --bump-revision={{ int64 .bumpRevision }}
-            - --mark-compacted
-            {{- if .url }}
-            - --bump-from-highest
-            {{- end }}
-            {{- end }}
-            {{- if .identitySecret }}
-            - --identity=/etc/trilith/age/identity
-            {{- end }}
-      {{- end }}
-      {{- end }}
-      containers:
-        - name: etcd
-          {{- include "trilith.container" . | nindent 10 }}
-            {{- with include "trilith.password" . }}
-            - {name: ETCD_DISCOVERY_USER, value: root}
-            - {name: ETCD_DISCOVERY_PASSWORD, valueFrom: {{ . }}}
-            {{- end }}
-            {{- if .Values.tls.enabled }}
-            # For `kubectl exec POD -- etcdctl`.
-            - {name: ETCDCTL_ENDPOINTS, value: "https://$(POD).$(DOMAIN):2379"}
-            {{- include "trilith.etcdctlTls" . | nindent 12 }}
-            {{- end }}
-          {{- $dataAccess | nindent 10 }}
-            {{- if .Values.tls.enabled }}
-            - {name: server-tls, mountPath: /etc/trilith/server, readOnly: true}
-            - {name: peer-tls, mountPath: /etc/trilith/peer, readOnly: true}
-            {{- end }}
-          command:
-            - etcd
-            {{- include "trilith.memberFlags" . | nindent 12 }}
-            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
-            - --advertise-client-urls={{ $scheme }}://$(POD).$(DOMAIN):2379
-            - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
-            - --listen-metrics-urls=http://0.0.0.0:2381
-            # A member that has lost its volume joins again. A new cluster begins only if all volumes are empty.
-            - "--trilith-join={{ include "trilith.endpoints" . | indent 14 | trim }}"
-            {{- /* A release that is to be restored must never start empty. */}}
-            {{- if not $restores }}
-            - --trilith-bootstrap
-            {{- end }}
-            {{- if .Values.tls.enabled }}
-            - --cert-file=/etc/trilith/server/tls.crt
-            - --key-file=/etc/trilith/server/tls.key
-            {{- if .Values.tls.clientAuth }}
-            - --client-cert-auth
-            - --trusted-ca-file=/etc/trilith/server/ca.crt
-            {{- end }}
-            - --discovery-cacert=/etc/trilith/server/ca.crt
-            - --discovery-cert=/etc/trilith/server/tls.crt
-            - --discovery-key=/etc/trilith/server/tls.key
-            - --peer-client-cert-auth
-            # DNS lags behind the address of a new pod.
-            - --peer-skip-client-san-verification
-            {{- with include "trilith.peerCommonName" . }}
-            - {{ print "--peer-cert-allowed-cn=" . | quote }}
-            {{- end }}
-            {{- end }}
-            {{- if .Values.backup.url }}
-            - {{ print "--trilith-backup-url=" .Values.backup.url | quote }}
-            - --trilith-backup-base-interval={{ .Values.backup.baseInterval }}
-            - --trilith-backup-max-age={{ .Values.backup.maxAge }}
-            {{- range .Values.backup.recipients }}
-            - {{ print "--trilith-backup-recipient=" . | quote }}
-            {{- end }}
-            {{- end }}
-            {{- range .Values.extraArgs }}
-            - {{ quote . }}
-            {{- end }}
-          ports:
-            - {name: client, containerPort: 2379}
-            - {name: peer, containerPort: 2380}
-            - {name: metrics, containerPort: 2381}
-          startupProbe:
-            httpGet: {path: /livez, port: metrics}
-            timeoutSeconds: 10
-            failureThreshold: 180
-          livenessProbe:
-            httpGet: {path: /livez, port: metrics}
-            timeoutSeconds: 10
-            failureThreshold: 8
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
-            periodSeconds: 2
-            timeoutSeconds: 10
+  template: {{- include "trilith.memberPod" . | nindent 4 }}

@@ -121,7 +121,7 @@ podSecurityContext:
 
 # Further flags of the members, for example [--auto-compaction-retention=1h].
 extraArgs: []
-# For the members and the restore.
+# For the members and the restore. A mount at /tmp replaces the emptyDir there.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

@@ -72,6 +72,8 @@ spec:
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {matchLabels: {app: trilith}}
+      volumes:
+        - {name: trilith-tmp, emptyDir: {}}
       containers:
         - name: etcd
           image: localhost/trilith:0.2.0
@@ -95,6 +97,8 @@ spec:
               memory: 1Gi
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
+            # etcdutl needs a writable directory.
+            - {name: trilith-tmp, mountPath: /tmp}
           command:
             - etcd
             - --name=$(POD)

@@ -128,8 +128,14 @@ volumeMounts:
   {{- if .Values.storage.log.enabled }}
   - {name: log, mountPath: /var/lib/etcd-log}
   {{- end }}
+  {{- $mountsTmp := false }}
   {{- range .Values.extraVolumeMounts }}
+  {{- $mountsTmp = or $mountsTmp (eq (clean .mountPath) "/tmp") }}
   - {{ toJson . }}
+  {{- end }}
+  {{- if not $mountsTmp }}
+  # etcdutl needs a writable directory.
+  - {name: trilith-tmp, mountPath: /tmp}
   {{- end }}
 {{- end }}
 

@@ -45,14 +45,13 @@ spec:
       whenUnsatisfiable: {{ eq .Values.spread.zones "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
       labelSelector: {{ $selector }}
   {{- end }}
-  {{- if or .Values.tls.enabled $restores .Values.extraVolumes }}
   volumes:
+    - {name: trilith-tmp, emptyDir: {}}
     {{- if .Values.tls.enabled }}
     - {name: server-tls, secret: {secretName: {{ include "trilith.serverSecret" . | quote }}}}
     - {name: peer-tls, secret: {secretName: {{ include "trilith.peerSecret" . | quote }}}}
     {{- end }}
     {{- if $restores }}
-    - {name: restore-tmp, emptyDir: {}}
     {{- with .Values.restore.identitySecret }}
     # Optional, so that pods still start after the key has been removed from the cluster.
     - {name: restore-identity, secret: {secretName: {{ quote . }}, optional: true}}
@@ -61,14 +60,12 @@ spec:
     {{- range .Values.extraVolumes }}
     - {{ toJson . }}
     {{- end }}
-  {{- end }}
   {{- if $restores }}
   {{- with .Values.restore }}
   initContainers:
     - name: restore
       {{- include "trilith.container" $ | nindent 6 }}
       {{- $dataAccess | nindent 6 }}
-        - {name: restore-tmp, mountPath: /tmp}
         {{- if $.Values.tls.enabled }}
         - {name: peer-tls, mountPath: /etc/trilith/peer, readOnly: true}
         {{- end }}

@@ -23,6 +23,9 @@ metadata:
   {{- merge (dict) (.Values.podLabels | default dict) (.Values.commonLabels | default dict) | toJson }}
 {{- end }}
 
+{{- /* The highest number of members that the schema allows. */}}
+{{- define "trilith.membersMax" }}9{{ end }}
+
 {{- define "trilith.scheme" }}{{ ternary "https" "http" .Values.tls.enabled }}{{ end }}
 {{- define "trilith.serverSecret" }}
   {{- .Values.tls.serverSecret | default (print (include "trilith.name" .) "-server-tls") }}
@@ -49,11 +52,11 @@ metadata:
   {{- end }}
 {{- end }}
 
-{{- /* The members' client URLs, as part of a quoted string. */}}
+{{- /* The client URLs of the first `count` members, as part of a quoted string. Takes `root`. */}}
 {{- define "trilith.endpoints" }}
-  {{- $name := include "trilith.name" . }}
-  {{- range $n := until (int .Values.members) }}
-    {{- if $n }}{{ ",\\\n" }}{{ end }}{{ include "trilith.scheme" $ }}://{{ $name }}-{{ $n }}.$(DOMAIN):2379
+  {{- $name := include "trilith.name" .root }}
+  {{- range $n := until (int .count) }}
+    {{- if $n }}{{ ",\\\n" }}{{ end }}{{ include "trilith.scheme" $.root }}://{{ $name }}-{{ $n }}.$(DOMAIN):2379
   {{- end }}
 {{- end }}
 

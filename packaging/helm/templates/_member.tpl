@@ -3,6 +3,7 @@
 {{- $name := include "trilith.name" . }}
 {{- $scheme := include "trilith.scheme" . }}
 {{- $selector := printf "{matchLabels: {app: %s}}" $name }}
+{{- $endpoints := include "trilith.endpoints" (dict "root" . "count" .Values.members) }}
 {{- $restores := or .Values.restore.url .Values.restore.snapshot }}
 {{- $dataAccess := include "trilith.dataAccess" . | trimPrefix "\n" -}}
 metadata:
@@ -121,7 +122,7 @@ spec:
         - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
         - --listen-metrics-urls=http://0.0.0.0:2381
         # A member that has lost its volume joins again. A new cluster begins only if all volumes are empty.
-        - "--trilith-join={{ include "trilith.endpoints" . | indent 10 | trim }}"
+        - "--trilith-join={{ $endpoints | indent 10 | trim }}"
         {{- /* A release that is to be restored must never start empty. */}}
         {{- if not $restores }}
         - --trilith-bootstrap
@@ -171,3 +172,5 @@ spec:
         periodSeconds: 2
         timeoutSeconds: 10
 {{- end }}
+
+{{- define "trilith.podChecksum" }}{{ include "trilith.memberPod" . | fromYaml | toJson | sha256sum }}{{ end }}

@@ -1,4 +1,4 @@
-{{- /* Refuses values that contradict each other, or the running cluster. Renders nothing. */}}
+{{- /* Refuses values that contradict each other. Renders nothing. */}}
 {{- $name := include "trilith.name" . }}
 {{- $tls := .Values.tls }}
 {{- $restore := .Values.restore }}
@@ -30,30 +30,4 @@
 {{- end }}
 {{- if gt (int .Values.disruptionBudget.maxUnavailable) (div $members 2 | max 1) }}
   {{- fail "disruptionBudget.maxUnavailable would allow the loss of the quorum; lower it" }}
-{{- end }}
-
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-  {{- $pod := .spec.template.spec }}
-  {{- if ne $tls.enabled (has "--peer-client-cert-auth" (first $pod.containers).command) }}
-    {{- fail "tls.enabled cannot change, because the cluster stores its peer URLs; restore into a new release" }}
-  {{- end }}
-  {{- if and (or $restore.url $restore.snapshot) (not $pod.initContainers) }}
-    {{- fail "a running cluster is never overwritten; restore into a new release" }}
-  {{- end }}
-  {{- range untilStep (include "trilith.currentMembers" $ | int) $members 1 }}
-    {{- if or $restore.url $restore.snapshot }}
-      {{- fail "new members would restore instead of joining; clear restore.url and restore.snapshot" }}
-    {{- end }}
-    {{- range list (print "data-" $name "-" .) (print "log-" $name "-" .) }}
-      {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace . }}
-        {{- fail (printf "the claim %s has the data of a removed member; delete it first" .) }}
-      {{- end }}
-    {{- end }}
-  {{- end }}
-{{- else }}
-  {{- if .Release.IsUpgrade }}
-    {{- with include "trilith.formerName" . }}
-      {{- fail (printf "a new name would replace the cluster by an empty one; set fullnameOverride to %s" .) }}
-    {{- end }}
-  {{- end }}
 {{- end }}

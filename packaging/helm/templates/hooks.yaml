@@ -1,47 +1,72 @@
 {{- /* Jobs that run etcdctl. Each may be repeated. */}}
 {{- $name := include "trilith.name" . }}
 {{- $members := int .Values.members }}
+{{- $running := include "trilith.running" . | fromJson }}
 {{- $jobs := dict }}
 
 {{- if include "trilith.password" . }}
-  {{- $_ := set $jobs "auth" (dict "events" "post-install,post-upgrade" "args" (list "auth" "init")) }}
+  {{- /* The members may wait for their volumes or their restore, and must not stay without a password then. */}}
+  {{- $job := dict "args" (list "auth" "init") "spec" (dict "backoffLimit" 1000) }}
+  {{- if or (not $running) $running.serves }}
+    {{- $_ := set $jobs (print $name "-auth") (set $job "events" "post-install,post-upgrade") }}
+  {{- else }}
+    {{- /*
+    Helm would wait for a hook, and after a timeout it omits the notes that say how to start the members. A job cannot
+    be changed, so each revision has its own.
+    */}}
+    {{- $_ := set $jobs (print $name "-auth-" .Release.Revision) $job }}
+  {{- end }}
+{{- end }}
+
+{{- /*
+A rollback renders nothing, so a job takes the place of upgrade-checks.yaml. It fails if a member is down, or if the
+rollback would revive removed members. The last pod may be down: a failed rollout stops there, and a rollback replaces
+that pod first. Of a failed job, Helm reports the name, so the name gives the reason.
+*/}}
+{{- if gt $members 1 }}
+  {{- $job := dict "events" "pre-rollback" "args" (list "endpoint" "health") "endpoints" (sub $members 1) }}
+  {{- $job = merge $job (dict "timeout" "10s" "restartPolicy" "Never") }}
+  {{- $_ := set $job "spec" (dict "backoffLimit" 0) }}
+  {{- /* It runs before any member is removed. */}}
+  {{- $_ := set $job "annotations" (dict "helm.sh/hook-weight" "-1" "helm.sh/hook-output-log-policy" "hook-failed") }}
+  {{- $_ := set $jobs (print (trunc 32 $name | trimSuffix "-") "-rollback-needs-healthy-members") $job }}
 {{- end }}
 
 {{- /*
 Members leave before their pods stop, since the quorum may need them until then. An upgrade that removes none has no
 such hook, because it may be the cure for a lost quorum. A rollback renders nothing, so it cannot tell.
 */}}
-{{- $membersMax := 9 }}
+{{- $membersMax := include "trilith.membersMax" . | int }}
 {{- if lt $members $membersMax }}
   {{- $args := list "member" "retire" }}
   {{- range untilStep $members $membersMax 1 }}
     {{- $args = printf "%s://%s-%d.$(DOMAIN):2380" (include "trilith.scheme" $) $name . | append $args }}
   {{- end }}
-  {{- $shrinks := gt (include "trilith.currentMembers" . | int) $members }}
-  {{- $events := ternary "pre-upgrade,pre-rollback" "pre-rollback" $shrinks }}
-  {{- $_ := set $jobs "retire" (dict "events" $events "args" $args) }}
+  {{- $events := ternary "pre-upgrade,pre-rollback" "pre-rollback" (gt (int $running.members) $members) }}
+  {{- /* It must not remove members after Helm has given up. */}}
+  {{- $spec := dict "activeDeadlineSeconds" 240 }}
+  {{- $_ := set $jobs (print $name "-retire") (dict "events" $events "args" $args "spec" $spec) }}
 {{- end }}
 
-{{- range $purpose, $job := $jobs }}
+{{- range $jobName, $job := $jobs }}
+{{- $annotations := $job.annotations | default dict }}
+{{- with $job.events }}
+  {{- $_ := set $annotations "helm.sh/hook" . }}
+  {{- $_ := set $annotations "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- end }}
+{{- $endpoints := include "trilith.endpoints" (dict "root" $ "count" ($job.endpoints | default $members)) }}
 ---
 apiVersion: batch/v1
 kind: Job
-{{- $hook := dict "helm.sh/hook" $job.events "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
-{{ include "trilith.metadata" (dict "root" $ "name" (print $name "-" $purpose) "annotations" $hook) }}
+{{ include "trilith.metadata" (dict "root" $ "name" $jobName "annotations" $annotations) }}
 spec:
-  {{- if eq $purpose "retire" }}
-  # It must not remove members after Helm has given up.
-  activeDeadlineSeconds: 240
-  {{- else }}
-  # The members may wait for their volumes or their restore, and must not stay without a password then.
-  backoffLimit: 1000
-  {{- end }}
+  {{- toYaml $job.spec | nindent 2 }}
   template:
     metadata:
       labels: {{ include "trilith.podLabels" $ }}
       annotations: {{ $.Values.podAnnotations | default dict | toJson }}
     spec:
-      restartPolicy: OnFailure
+      restartPolicy: {{ $job.restartPolicy | default "OnFailure" }}
       {{- include "trilith.pod" $ | nindent 6 }}
       {{- with ($.Values.affinity).nodeAffinity }}
       affinity: {nodeAffinity: {{ toJson . }}}
@@ -54,8 +79,8 @@ spec:
             limits: {memory: 64Mi}
           {{- include "trilith.container" $ | nindent 10 }}
             - name: ETCDCTL_ENDPOINTS
-              value: "{{ include "trilith.endpoints" $ | indent 16 | trim }}"
-            - {name: ETCDCTL_COMMAND_TIMEOUT, value: 60s}
+              value: "{{ $endpoints | indent 16 | trim }}"
+            - {name: ETCDCTL_COMMAND_TIMEOUT, value: {{ $job.timeout | default "60s" }}}
             {{- with include "trilith.password" $ }}
             - {name: ETCDCTL_USER, value: root}
             - {name: ETCDCTL_PASSWORD, valueFrom: {{ . }}}

@@ -1,6 +1,6 @@
 {{- $name := include "trilith.name" . }}
-{{- /* A later upgrade reads this, to find the cluster under another name. */}}
-{{- $annotations := dict "trilith/chart" .Chart.Name }}
+{{- /* They tell the next upgrade whether it renames the cluster, and whether it restarts the members. */}}
+{{- $annotations := dict "trilith/chart" .Chart.Name "trilith/pod-checksum" (include "trilith.podChecksum" .) }}
 apiVersion: apps/v1
 kind: StatefulSet
 {{ include "trilith.metadata" (dict "root" $ "name" $name "annotations" $annotations) }}

@@ -35,6 +35,16 @@ issue() {
     kubectl create secret generic "${spec[0]}" --from-file={ca.crt,tls.crt="${spec[0]}.crt",tls.key="${spec[0]}.key"}
 }
 
+# in_pod NAME COMMAND...: runs a command in the container of a member, as `kubectl exec` does.
+in_pod() {
+    local pid variables
+    # The brackets keep grep from finding itself.
+    pid=$(grep -lazx -- "--[n]ame=$1" /proc/[0-9]*/cmdline 2>/dev/null | cut -d/ -f3 || true)
+    mapfile -d '' variables <"/proc/$pid/environ"
+    env -i "${variables[@]}" "$(command -v nsenter)" --target "$pid" --mount --root --wd \
+        --set{uid,gid}="$(stat -c %u "/proc/$pid")" "${@:2}"
+}
+
 # Prints the definition of a custom resource that takes any fields.
 definition() {
     cat <<END
@@ -56,13 +66,19 @@ END
 
 # Like the real image, it has no program but Trilith's.
 create_image() {
-    local n file place
+    local n slot file place
     mkdir -p image/{etc,proc,usr/local/bin}
     mount -t proc none image/proc
-    echo 127.0.0.1 localhost >image/etc/hosts
-    for n in 0 1 2 3 4; do echo "127.0.1.1$n db-$n.db.test.svc"$'\n'"127.0.2.1$n plain-$n.plain.test.svc"; done \
-        >>image/etc/hosts
-    echo 127.0.1.10 db-client.test.svc >>image/etc/hosts
+    {
+        echo 127.0.0.1 localhost
+        echo 127.0.1.10 db-client.test.svc
+        for n in 0 1 2 3 4; do
+            echo "127.0.1.1$n db-$n.db.test.svc"
+            echo "127.0.2.1$n plain-$n.plain.test.svc"
+            # The releases of sequences.py.
+            for slot in 0 1 2 3; do echo "127.0.1$slot.1$n s$slot-store-$n.s$slot-store.test.svc"; done
+        done
+    } >image/etc/hosts
     mount --bind image/etc/hosts /etc/hosts
 
     install -t image/usr/local/bin "$TRILITH"/{etcd,etcdctl,etcdutl}
@@ -100,7 +116,7 @@ $(definition monitoring.coreos.com PrometheusRule)
 END
     kube-controller-manager --kubeconfig=.kube/config --controllers=statefulset,job,garbagecollector \
         --leader-elect=false --secure-port=0 2>controllers.log &
-    python3 "$REPOSITORY/tests/helm/kubelet.py" >kubelet.log 2>&1 &
+    python3 -B "$REPOSITORY/tests/helm/kubelet.py" >kubelet.log 2>&1 &
 }
 
 start_platform() {

@@ -65,6 +65,42 @@ check_files() {
     ok "wrong values are refused, and the plain manifest is current and applies over the earlier one"
 }
 
+# objects FLAG...: prints what a parent chart renders, as a JSON list.
+objects() {
+    helm template shop shop "$@" | kubectl create --dry-run=client --validate=false --filename - --output json | jq -s
+}
+
+check_subchart() {
+    local all=store.tls.enabled=true,store.tls.certManager.issuerRef.name=ca,store.auth.rootPassword=x
+    all+=,store.monitoring.podMonitor=true,store.monitoring.alerts=true,store.monitoring.dashboard=true
+    mkdir -p shop/charts
+    cp "$CHART" shop/charts
+    echo '{apiVersion: v2, name: shop, version: 1.0.0, dependencies: [{name: trilith, version: "*", alias: store}]}' \
+        >shop/Chart.yaml
+
+    objects --set "$all,store.nameOverride=kv" | jq -e 'all(.metadata.name | startswith("shop-kv"))'
+    # Not even a selector, a host or a secret has the name of the release.
+    objects --set "$all,store.fullnameOverride=kv" | jq -e 'length > 10 and (tojson | contains("shop") | not)'
+
+    objects --set "$all" --values "$REPOSITORY/tests/helm/metadata.yaml" >objects.json
+    jq -e 'all(.metadata | .labels.team == "a" and .annotations.owner == "b")' objects.json
+    jq -e 'map(.spec.template // empty) | length == 4
+        and all(.metadata.labels.team == "a" and .metadata.labels.tier == "c" and .spec.affinity.nodeAffinity)' \
+        objects.json
+    jq -e '.[] | select(.kind == "StatefulSet").spec | .selector.matchLabels == {app: "shop"}
+        and .volumeClaimTemplates[0].metadata == {name: "data"} and .template.spec.affinity.podAntiAffinity' \
+        objects.json
+    jq -e 'map(select(.kind == "Service") | [.spec.type, .metadata.labels.public, .metadata.annotations.pool])
+        == [[null, null, null], ["LoadBalancer", "d", "e"]]' objects.json
+    refused 'the label app' helm template "$CHART" --set podLabels.app=x
+
+    # With --reuse-values, a release of an earlier chart has none of these.
+    helm template "$CHART" --set={service,affinity,commonLabels,commonAnnotations,podLabels,nameOverride}=null
+    helm template "$CHART" --set 'extraVolumeMounts[0].name=own,extraVolumeMounts[0].mountPath=/tmp' >own-tmp.yaml
+    [ "$(grep -c /tmp own-tmp.yaml)" = 1 ]
+    ok "a parent chart sets the names, labels, annotations, affinity and type of service"
+}
+
 install_db() {
     helm install db "$CHART" --values "$REPOSITORY/tests/helm/values.yaml" \
         --set "backup.recipients={$(age-keygen -y identity)}" "$@"
@@ -104,7 +140,9 @@ resize() {
     settles 5 first
     upgrade --set members=3
     settles 3 first
+    helm rollback db 1
     refused 'the claim data-db-3' upgrade --set members=5
+    refused 'set fullnameOverride to db' upgrade --set nameOverride=other
     refused 'never overwritten' upgrade --set restore.url=s3://bucket/db
     refused 'at least one must stay' at 0 member retire https://db-{0,1,2}.db.test.svc:2380
     ok "three members become five, and three again"
@@ -120,9 +158,11 @@ restore_backup() {
     good=$(revision)
     eventually at 0 put key bad
     eventually is_backed_up "$(revision)"
+    install -m 644 identity "volumes/$(kubectl get pvc data-db-0 --output 'jsonpath={.metadata.uid}')"
+    eventually in_pod db-0 etcdutl backup verify s3://bucket/db --identity /var/lib/etcd/identity
     helm uninstall db
     eventually has_stopped
-    kubectl delete pvc --selector app=db
+    kubectl delete pvc {data,log}-db-{0..4}
 
     # This release takes its certificates and its password from existing secrets.
     kubectl create secret generic keys --from-file=identity --from-literal="password=$PASSWORD"
@@ -174,7 +214,7 @@ without_tls() {
     at 0 snapshot save snapshots/saved.db 2>&1
     chmod a+r snapshots/saved.db
     helm uninstall plain --cascade foreground --wait
-    kubectl delete pvc --selector app=plain
+    kubectl delete pvc data-plain-{0,1,2}
     kubectl label namespace test pod-security.kubernetes.io/enforce-
     helm install plain "$CHART" --set restore.snapshot=/snapshots/saved.db \
         --set "extraVolumes[0].name=snapshots,extraVolumes[0].hostPath.path=$HOME/snapshots" \
@@ -185,11 +225,27 @@ without_tls() {
     ok "a new release restores a snapshot"
 }
 
+# sequences FLAG...
+sequences() {
+    # shellcheck disable=SC2086 # one argument for each seed
+    python3 -B "$REPOSITORY/tests/helm/sequences.py" "$REPOSITORY/packaging/helm" --seeds $SEEDS "$@" >&3
+}
+
 start_platform
+# The sequences have releases of their own, and mostly wait, so they run beside the other steps.
+case $EXTENT in
+random) sequences; exit ;;
+short) sequences --known --steps 4 & ;;
+long) sequences --known & ;;
+esac
+sequences=$!
+
 check_files
+check_subchart
 first_start
 resize
 restore_backup
 lose_volumes
 restart_restored
-[ -n "$SHORT" ] || without_tls
+[ "$EXTENT" = short ] || without_tls
+wait $sequences

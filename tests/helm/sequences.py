@@ -1,0 +1,160 @@
+"""Drives the real StatefulSet controller through installs, upgrades, rollbacks, scaling and lost pods.
+
+After each step the cluster serves, or Helm has refused, or Helm's output leads back to a healthy cluster that has all
+acknowledged writes. A seed fixes the random choices, but not the timing. tests/helm/run starts this script.
+"""
+
+import argparse
+import queue
+import random
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from release import Mistake, Release, Values, require
+from steps import Operator
+
+# The number of releases that run at once. platform.sh gives each its addresses.
+SLOTS = 4
+SIZES = [1, 3, 3, 5]
+MISTAKES: list[Mistake] = [None, None, None, None, "image", "flag"]
+
+
+@dataclass(frozen=True)
+class Sequence:
+    name: str
+    steps: Callable[[Operator], None]
+    has_password: bool = False
+    has_log: bool = False
+
+
+def member_down(operator: Operator) -> None:
+    operator.install(Values())
+    operator.upgrade(Values(mistake="flag"))
+    require(operator.rollback(1).succeeded, "a failed rollout cannot be rolled back")
+
+    operator.lose_node(0)
+    operator.upgrade(Values())
+    refusal = operator.upgrade(Values(edition=1))
+    require(not refusal.succeeded, "an upgrade is accepted while a member is down")
+    require(not operator.rollback(2).succeeded, "a rollback is accepted while a member is down")
+
+    operator.follow(refusal)
+    require(operator.upgrade(Values(edition=1)).succeeded, "an upgrade is refused although rollouts are paused")
+
+
+def never_ready(operator: Operator) -> None:
+    operator.install(Values(mistake="image"))
+    require(not operator.upgrade(Values(members=1)).succeeded, "a cluster without a quorum is shrunk")
+
+
+def rollback_after_shrinking(operator: Operator) -> None:
+    operator.install(Values())
+    operator.upgrade(Values(members=1))
+    require(not operator.rollback(1).succeeded, "a rollback has revived members")
+
+    # The revisions of earlier charts have no check either.
+    operator.release.run("helm", "rollback", operator.release.helm_name, "1", "--no-hooks")
+    operator.record(Values())
+
+
+def reinstall_with_fewer(operator: Operator) -> None:
+    operator.install(Values())
+    operator.reinstall(1)
+
+
+KNOWN_SEQUENCES = [
+    Sequence("member-down", member_down),
+    Sequence("rollback-after-shrinking", rollback_after_shrinking, has_log=True),
+    Sequence("never-ready", never_ready, has_password=True),
+    Sequence("reinstall-with-fewer", reinstall_with_fewer),
+]
+
+
+def random_step(operator: Operator, choices: random.Random) -> None:
+    values = operator.release.values()
+    number = choices.randrange(values.members)
+    members = choices.choice(SIZES)
+    changed = replace(values, edition=values.edition + 1, mistake=choices.choice(MISTAKES))
+    revision = choices.choice(list(operator.history))
+
+    steps: list[tuple[int, Callable[[], object]]] = [
+        (4, partial(operator.upgrade, changed)),
+        (1, partial(operator.upgrade, values)),
+        (3, partial(operator.upgrade, replace(values, members=members))),
+        (1, partial(operator.upgrade, replace(changed, members=members))),
+        (4, partial(operator.rollback, revision)),
+        (2, partial(operator.lose_pod, number)),
+        (3, partial(operator.lose_node, number)),
+    ]
+    if not operator.is_healthy():
+        steps.append((3, operator.repair))
+    elif not operator.without_node:
+        steps.append((2, partial(operator.reinstall, members)))
+        if values.members > 1:
+            steps.append((1, partial(operator.lose_volume, number)))
+
+    [(_, step)] = choices.choices(steps, [weight for weight, _ in steps])
+    step()
+
+
+def random_steps(seed: int, count: int, operator: Operator) -> None:
+    choices = random.Random(seed)
+    operator.install(Values(choices.choice(SIZES), choices.choice(MISTAKES)))
+    for _ in range(count):
+        # Some operators try something else before they read the output.
+        if not operator.serves() and choices.random() < 0.7:
+            operator.repair()
+        random_step(operator, choices)
+
+
+def run(chart: str, slots: queue.Queue[int], sequence: Sequence) -> bool:
+    """Returns whether the sequence has passed. A failed one prints its trace."""
+    slot = slots.get()
+    began = time.monotonic()
+    path = Path(f"{sequence.name}.trace")
+    with path.open("w") as trace:
+        operator = Operator(Release(chart, slot, sequence.has_password, sequence.has_log, trace))
+        operator.writer.start()
+        try:
+            sequence.steps(operator)
+            operator.repair()
+        except Exception:  # noqa: BLE001 - any failure needs the trace
+            print(f"{path.read_text()}{traceback.format_exc()}FAILED: {sequence.name}", file=sys.stderr, flush=True)
+            return False
+        finally:
+            operator.clean_up()
+            slots.put(slot)
+
+    seconds = time.monotonic() - began
+    print(f"ok in {seconds:.0f} s: {sequence.name}, with {len(operator.acknowledged)} writes", flush=True)
+    return True
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("chart")
+    parser.add_argument("--known", action="store_true", help="also run the sequences of known faults")
+    parser.add_argument("--seeds", type=int, nargs="*", default=[])
+    parser.add_argument("--steps", type=int, default=12, help="for each seed; default: 12")
+    options = parser.parse_args()
+
+    sequences = list(KNOWN_SEQUENCES) if options.known else []
+    for seed in options.seeds:
+        steps = partial(random_steps, seed, options.steps)
+        sequences.append(Sequence(f"seed-{seed}", steps, has_password=seed % 2 == 1, has_log=seed % 3 == 0))
+
+    slots: queue.Queue[int] = queue.Queue()
+    for slot in range(SLOTS):
+        slots.put(slot)
+    with ThreadPoolExecutor(SLOTS) as pool:
+        verdicts = list(pool.map(partial(run, options.chart, slots), sequences))
+    sys.exit(0 if all(verdicts) else 1)
+
+
+main()

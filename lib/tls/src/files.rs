@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
@@ -146,11 +145,17 @@ pub(crate) fn system_authorities(usage: &mut Usage) -> Authorities {
     let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
     let usual = SYSTEM_CA_FILES.into_iter().map(PathBuf::from);
     let bytes = named.into_iter().chain(usual).find_map(|path| read(&path, usage).ok()).unwrap_or_default();
-    let authorities = Authorities::new(CertificateDer::pem_slice_iter(&bytes).filter_map(Result::ok));
+    let authorities = Authorities::new(plain_certificates(&bytes));
     for authority in &authorities.0 {
         usage.mark_used(&authority.certificate);
     }
     authorities
+}
+
+/// Skips OpenSSL's other labels, which may come with settings that distrust the certificate.
+fn plain_certificates(file: &[u8]) -> impl Iterator<Item = CertificateDer<'static>> {
+    let (blocks, _) = pem::intact_blocks(file);
+    blocks.into_iter().filter(|block| block.label == "CERTIFICATE").map(|block| block.der.into())
 }
 
 /// Reads the serial numbers of revoked certificates. As in etcd, neither the signature nor the age of a list is
@@ -171,4 +176,18 @@ pub(crate) fn revoked(path: &Path, usage: &mut Usage) -> Result<HashSet<Vec<u8>>
         serials.extend(list.iter_revoked_certificates().map(|entry| strip_leading_zeros(entry.raw_serial())));
     }
     Ok(serials)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_systems_bundle_may_be_pasted_together() {
+        const CA: &str = include_str!("../tests/keys/p521/ca.crt");
+        let indented: String = CA.lines().map(|line| format!("  {line}\n")).collect();
+        let trusted = CA.replace("CERTIFICATE", "TRUSTED CERTIFICATE");
+        let bundle = format!("{}{CA}\u{feff}{CA}{indented}{trusted}", CA.trim_end());
+        assert_eq!(plain_certificates(bundle.as_bytes()).count(), 4);
+    }
 }

@@ -62,6 +62,8 @@ impl Usage {
     /// Lists the ignored parts of a file with their lines. None if there are none.
     pub(crate) fn describe_ignored(&self, file: &[u8]) -> Option<String> {
         let mut found = Vec::new();
+        // Whether the next block begins on a line of comment.
+        let mut is_commented_out = false;
         for part in pem::parts(file) {
             let line = part.line;
             match part.content {
@@ -69,8 +71,10 @@ impl Usage {
                 Content::Block(block) if self.used.contains(&block.der) || block.label == "EC PARAMETERS" => {
                 }
                 Content::Block(block) => found.push(format!("line {line}: {}", unused_block(&block.label))),
+                Content::Damaged(_) if is_commented_out => {}
                 Content::Damaged(error) => found.push(format!("line {line}: {error}")),
                 Content::Text(text) => {
+                    is_commented_out = text.rsplit('\n').next().is_some_and(is_comment);
                     if let Some((offset, reason)) = find_data(&text, Encoding::of(file)) {
                         found.push(format!("line {}: {reason}", line + offset));
                     }
@@ -141,11 +145,15 @@ fn is_rest_of_block(line: &str) -> bool {
     // A fingerprint in hexadecimal has letters of only one case.
     let is_body = |word: &str| {
         word.len() >= BODY_LINE_CHARS_MIN
-            && word.chars().all(|c| c.is_ascii_alphanumeric() || "+/=".contains(c))
+            && word.trim_end_matches('=').chars().all(|c| c.is_ascii_alphanumeric() || "+/".contains(c))
             && word.contains(char::is_lowercase)
             && word.contains(char::is_uppercase)
     };
-    !line.trim_start().starts_with('#') && (line.contains(pem::END) || line.split_whitespace().any(is_body))
+    !is_comment(line) && (line.contains(pem::END) || line.split_whitespace().any(is_body))
+}
+
+fn is_comment(line: &str) -> bool {
+    line.trim_start_matches('\u{feff}').trim_start().starts_with('#')
 }
 
 #[cfg(test)]
@@ -187,6 +195,7 @@ mod tests {
                 (text("AQID\n-----END CERTIFICATE-----\n"), "without a valid BEGIN line"),
                 (text(&OTHER.replace(DASHES, "——-")), "without a valid BEGIN line"),
                 (text(&STANDARD.encode(OTHER)), "without a valid BEGIN line"),
+                (text(&format!("# a comment\n{}", &OTHER[..100])), "has no end"),
             ];
             for other in Encoding::ALL.into_iter().filter(|other| *other != encoding) {
                 cases.push((other.encode(OTHER), "another encoding"));
@@ -217,6 +226,8 @@ mod tests {
             "Certificate:\n    Data:\n\t30:82:01:0a:02:82:01:01:00:c2:4f:1d:9e:aa:30:82:01:0a:02:82:01:01:\n",
             "  URI:http://example.com/pki/crl/products/ExampleRootCertificateAuthority2011Generation2\n",
             &format!("{fingerprint}\n{}\n# {digest}\n", "=".repeat(70)),
+            &format!("Modulus={fingerprint}\n"),
+            &OTHER.lines().map(|line| format!("# {line}\n")).collect::<String>(),
             "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n",
         ] {
             for encoding in Encoding::ALL {

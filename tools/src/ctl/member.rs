@@ -80,6 +80,11 @@ fn initial_cluster(answer: &pb::MemberAddResponse, name: &str) -> String {
 
 pub(super) async fn remove(session: &Session) -> Result<(), Failure> {
     let [member] = session.exactly(NO_ID)?;
+    // An empty variable in a script is no name, and fails without a cluster, as with etcd's tool.
+    if member.is_empty() {
+        parse_id(&member)?;
+    }
+
     let client = session.connect().await?;
     let remove = async |id| client.call(client.cluster().member_remove(pb::MemberRemoveRequest { id })).await;
     let (id, answer) = call_for_member(&client, &member, parse_id(&member), remove).await?;

@@ -68,6 +68,9 @@ fn setting(cluster: &Cluster<'_>, flag: &str) -> Option<Problem> {
             let argument = shell_word(&format!("--{flag}={value}"));
             advice.push(format!("Restart the other members, one at a time, with {argument}."));
         }
+        None if flag == BACKUP_URL => advice.push(
+            "Give all members the same --trilith-backup flags and credentials, and restart one at a time.".to_owned(),
+        ),
         None if flag == CLIENT_CERT_AUTH => advice.push(
             "Members without it take clients that have no certificate. Once all clients have one, turn it on there."
                 .to_owned(),
@@ -94,11 +97,6 @@ fn safe_value<'a>(flag: &str, values: &'a [String]) -> Option<&'a String> {
             let number: i128 = value.parse().unwrap_or(0);
             (number < 0, number)
         }),
-        BACKUP_URL => {
-            let mut urls = values.iter().filter(|url| !url.is_empty());
-            let first = urls.next()?;
-            urls.all(|url| url == first).then_some(first)
-        }
         _ => None,
     }
 }

@@ -4,8 +4,9 @@ use trilith_proto::trilithpb::report::Absence;
 
 use crate::cluster::{Cluster, Member, Silent};
 use crate::finding::{CRITICAL, Problem, WARNING, critical_if, problem};
-use crate::quorum::{self, Votes};
+use crate::quorum;
 use crate::remedy::Remedy;
+use crate::votes::Votes;
 
 /// A member may be this far behind, besides the entries that are in flight.
 const LAG_ENTRIES_MAX: u64 = 1000;
@@ -86,8 +87,7 @@ fn judge_absence(silent: &Silent<'_>) -> (&'static str, &'static [&'static str],
 
 /// The failures of the addresses that belong to no missing member.
 fn endpoint_failures(cluster: &Cluster<'_>, absence: Absence) -> Vec<String> {
-    let failed = cluster.reports.iter().filter(|report| report.id == 0 && report.absence() == absence);
-    failed.map(|report| report.failure.clone()).collect()
+    cluster.failed_endpoints(absence).map(|report| report.failure.clone()).collect()
 }
 
 fn closed_endpoints(cluster: &Cluster<'_>) -> Option<Problem> {

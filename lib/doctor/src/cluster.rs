@@ -59,6 +59,32 @@ fn name_in(list: &[pb::Member], id: u64) -> String {
     named.map_or_else(|| format!("{id:x}"), |member| member.name.clone())
 }
 
+impl<'a> Silent<'a> {
+    fn of(listed: &'a pb::Member, name: String, reports: &[Report]) -> Silent<'a> {
+        let attempts: Vec<&Report> = reports.iter().filter(|report| report.id == listed.id).collect();
+        let Some(absence) = attempts.iter().map(|report| report.absence()).max() else {
+            // Among members of etcd, one that is joining can be seen only through its peers.
+            let is_connected =
+                |report: &Report| Metrics(&report.metrics).is_connected_to(listed.id) == Some(true);
+            let is_running = reports.iter().any(is_connected);
+            let failure = match is_running {
+                true => "it has no client URL yet".to_owned(),
+                false => "it has no client URL, and no member has a connection to it".to_owned(),
+            };
+            return Silent { listed, name, absence: Absence::Down, failure, is_running };
+        };
+
+        let strongest = attempts.iter().filter(|report| report.absence() == absence);
+        let failures: BTreeSet<&str> = strongest.map(|report| report.failure.as_str()).collect();
+        let failure = Vec::from_iter(failures).join("; ");
+
+        // A gauge of a peer may lag behind, but a member's own response does not.
+        let has_responded = absence >= Absence::Empty;
+        let is_running = !has_responded && attempts.iter().any(|report| report.running);
+        Silent { listed, name, absence, failure, is_running }
+    }
+}
+
 impl<'a> Cluster<'a> {
     pub(crate) fn of(reports: &'a [Report]) -> Cluster<'a> {
         let applied = |report: &&Report| report.status.as_ref().map(|status| status.raft_applied_index);
@@ -83,27 +109,7 @@ impl<'a> Cluster<'a> {
         members.dedup_by_key(|member| member.id);
 
         let silent = list.iter().filter(|listed| members.iter().all(|member| member.id != listed.id));
-        let silent = silent.map(|listed| {
-            let mut attempts = reports.iter().filter(|report| report.id == listed.id);
-            let absence = attempts.clone().map(Report::absence).max().unwrap_or(Absence::Down);
-            let strongest = attempts.clone().filter(|report| report.absence() == absence);
-            let failures: BTreeSet<&str> = strongest.map(|report| report.failure.as_str()).collect();
-            let failure = if failures.is_empty() {
-                "it was not asked".to_owned()
-            } else {
-                Vec::from_iter(failures).join("; ")
-            };
-
-            // A gauge of a peer may lag behind, but a member's own response does not.
-            let has_responded = absence >= Absence::Empty;
-            Silent {
-                listed,
-                name: name_in(list, listed.id),
-                absence,
-                failure,
-                is_running: !has_responded && attempts.any(|report| report.running),
-            }
-        });
+        let silent = silent.map(|listed| Silent::of(listed, name_in(list, listed.id), reports));
         Cluster { reports, list, silent: silent.collect(), members }
     }
 
@@ -114,6 +120,17 @@ impl<'a> Cluster<'a> {
     /// The listed members that take no part in the cluster.
     pub(crate) fn missing(&self) -> impl Iterator<Item = &Silent<'a>> {
         self.silent.iter().filter(|silent| !silent.is_running)
+    }
+
+    /// The address at which `etcdctl doctor` has reached a member. None if a peer has passed its report on.
+    pub(crate) fn endpoint_of(&self, id: u64) -> Option<&'a str> {
+        let mut own = self.reports.iter().filter(|report| report.id == id);
+        Some(&own.find(|report| !report.endpoint.is_empty())?.endpoint)
+    }
+
+    /// The failed attempts at addresses that belong to no known member.
+    pub(crate) fn failed_endpoints(&self, absence: Absence) -> impl Iterator<Item = &'a Report> {
+        self.reports.iter().filter(move |report| report.id == 0 && report.absence() == absence)
     }
 
     /// Whether the reports come from more than one cluster.
@@ -232,6 +249,10 @@ impl<'a> Member<'a> {
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
+        !self.report.stall.is_empty() || self.diverts_clients()
+    }
+
+    pub(crate) fn diverts_clients(&self) -> bool {
         self.metrics.count("trilith_clients_diverted") > 0
     }
 

@@ -1,10 +1,11 @@
-//! Builds findings, and decides whether they may have a command.
+//! Builds findings, and checks their fixes against the state of the whole cluster.
 
 use trilith_proto::trilithpb::Finding;
 
 use crate::cluster::Cluster;
 use crate::remedy::{self, Etcdctl, Remedy};
 use crate::text::{comment, printable};
+use crate::votes::Votes;
 
 /// The severity of a finding that makes requests fail now, or puts data at risk.
 pub const CRITICAL: &str = "critical";
@@ -25,6 +26,10 @@ const BLOCKERS: [&str; 9] = [
     "corruption",
     "diverged",
 ];
+/// The advice of these findings is to restart members.
+const NEED_RESTARTS: [&str; 7] =
+    ["versions", "settings", "dangerous-flag", "quota", "compaction", "slow-disk", "slow-link"];
+const NO_MARGIN: &str = "Stop no member until the missing ones are back: the quorum needs all that run.";
 
 /// What a check has found.
 pub(crate) struct Problem {
@@ -61,14 +66,22 @@ pub(crate) fn problem(
     Some(Problem { finding, remedies: Vec::new() })
 }
 
-/// Completes each finding with its command, or with the reason why it has none yet.
-pub(crate) fn add_commands(cluster: &Cluster<'_>, problems: Vec<Problem>, etcdctl: &Etcdctl) -> Vec<Finding> {
-    let obstacle = obstacle(cluster, &problems);
+/// Completes each finding with its command, or with the reason why its fix must wait.
+pub(crate) fn complete(cluster: &Cluster<'_>, problems: Vec<Problem>, etcdctl: &Etcdctl) -> Vec<Finding> {
+    // A learner refuses the commands, and an endpoint that has not answered would delay them.
+    let voters = cluster.members.iter().filter(|member| !member.status.is_learner);
+    let endpoints: Vec<&str> = voters.filter_map(|voter| cluster.endpoint_of(voter.id)).collect();
+    let obstacle = obstacle(cluster, &problems, &endpoints);
+    let has_no_margin = Votes::of(cluster).is_some_and(Votes::have_no_margin);
+
     let completed = |Problem { mut finding, remedies }| {
+        if has_no_margin && NEED_RESTARTS.contains(&finding.check.as_str()) {
+            finding.fix.insert(0, comment(NO_MARGIN));
+        }
         if !remedies.is_empty() {
             match &obstacle {
                 Some(obstacle) => finding.fix.push(comment(obstacle)),
-                None => finding.fix.extend(remedy::lines(&remedies, etcdctl)),
+                None => finding.fix.extend(remedy::lines(&remedies, etcdctl, &endpoints)),
             }
         }
         finding
@@ -76,12 +89,17 @@ pub(crate) fn add_commands(cluster: &Cluster<'_>, problems: Vec<Problem>, etcdct
     problems.into_iter().map(completed).collect()
 }
 
-fn obstacle(cluster: &Cluster<'_>, problems: &[Problem]) -> Option<String> {
+fn obstacle(cluster: &Cluster<'_>, problems: &[Problem], endpoints: &[&str]) -> Option<String> {
     let mut checks = problems.iter().map(|problem| problem.finding.check.as_str());
     if let Some(check) = checks.find(|check| BLOCKERS.contains(check)) {
         return Some(format!("Resolve the finding {check} first. Then doctor prints the command."));
     }
+    if cluster.reports.iter().any(|report| report.restricted) {
+        return Some("Only root may do that. For root, doctor prints the command.".to_owned());
+    }
 
-    let is_restricted = cluster.reports.iter().any(|report| report.restricted);
-    is_restricted.then(|| "Only root may do that. For root, doctor prints the command.".to_owned())
+    // The console's reports have no endpoints at all.
+    let has_reached_any = cluster.reports.iter().any(|report| !report.endpoint.is_empty());
+    (has_reached_any && endpoints.is_empty())
+        .then(|| "Only a voter does that. With one among --endpoints, doctor prints the command.".to_owned())
 }

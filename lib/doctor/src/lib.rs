@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - A report is outside input. Any part may be missing, and a check without its facts finds nothing.
-//! - No string of a diagnosis has a control character, and no command has text from a report.
+//! - No string of a diagnosis has a control character, and in a command, text from a report is one quoted word.
 //! - A fix is a comment for a shell, unless it is a `Remedy`. Only those are commands.
 #![forbid(unsafe_code)]
 
@@ -25,6 +25,7 @@ mod space;
 #[cfg(test)]
 mod tests;
 mod text;
+mod votes;
 
 use trilith_proto::trilithpb::{Diagnosis, MemberReport, Report};
 
@@ -41,7 +42,7 @@ pub fn judge(reports: &[Report], etcdctl: &Etcdctl) -> Diagnosis {
     let checks = [availability::check, agreement::check, space::check, latency::check, operation::check];
     let problems = checks.iter().flat_map(|check| check(&cluster)).collect();
 
-    let mut findings = finding::add_commands(&cluster, problems, etcdctl);
+    let mut findings = finding::complete(&cluster, problems, etcdctl);
     findings.sort_by_key(|finding| finding.severity != CRITICAL);
 
     Diagnosis {

@@ -61,6 +61,11 @@ fn no_backup(cluster: &Cluster<'_>) -> Option<Finding> {
 }
 
 fn migration(cluster: &Cluster<'_>, findings: &[Finding]) -> Option<Finding> {
+    // A proxy shows neither the members nor what they run.
+    if cluster.list.is_empty() && cluster.members.iter().all(|member| member.metrics.0.is_empty()) {
+        return None;
+    }
+
     let of_etcd = cluster.members.iter().filter(|member| !member.is_trilith());
     let size = human_bytes(of_etcd.map(|member| member.status.db_size.unsigned_abs()).max()?);
 
@@ -77,7 +82,8 @@ fn migration(cluster: &Cluster<'_>, findings: &[Finding]) -> Option<Finding> {
     // A migration would carry a difference along, and then stop the members of the minority.
     let not_compared = keys::not_compared(cluster);
     if !not_compared.is_empty() {
-        let advice = ["Repeat as root. A large store needs a longer --command-timeout."];
+        let advice =
+            ["Repeat as root, with the members' own URLs. A large store needs a longer --command-timeout."];
         return note("migration-blocked", NOT_READY, not_compared, &advice);
     }
 

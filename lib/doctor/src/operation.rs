@@ -7,6 +7,7 @@ use trilith_gocompat::escape;
 use crate::cluster::{Cluster, Member};
 use crate::finding::{CRITICAL, Problem, WARNING, critical_if, problem};
 use crate::settings::{DANGEROUS, FORCE_NEW_CLUSTER};
+use crate::votes::Votes;
 
 const DAY_SECONDS: f64 = 86_400.0;
 /// The packaged alerts have the same two limits.
@@ -48,11 +49,20 @@ fn damage(cluster: &Cluster<'_>) -> Option<Problem> {
 
 fn stalls(cluster: &Cluster<'_>) -> Option<Problem> {
     let evidence = cluster.evidence(|member| {
-        let reason = member.refusal().unwrap_or("it sends its clients to the others");
-        member.is_stalled().then(|| reason.to_owned())
+        let symptom = Some(member.report.stall.as_str()).filter(|symptom| !symptom.is_empty());
+        let diversion = member.diverts_clients().then_some("it sends its clients to the others");
+        member.is_stalled().then(|| Vec::from_iter(symptom.into_iter().chain(diversion)).join("; "))
     });
-    let advice = ["Do not restart it. See docs/operations.md, \"A stalled member\"."];
-    problem(WARNING, "stall", "A member is stalled", evidence, &advice)
+
+    // A stalled voter still confirms reads, but no write commits without a quorum of sound ones.
+    let stalled = cluster.members.iter().filter(|member| member.is_stalled() && !member.status.is_learner);
+    let stalled = stalled.count();
+    let blocks_writes = Votes::of(cluster).is_some_and(|votes| votes.without(stalled).are_too_few());
+
+    let summary =
+        if blocks_writes { "Too many members are stalled: writes fail" } else { "A member is stalled" };
+    let advice = ["Do not restart it. Check its disk, and see docs/operations.md, \"A stalled member\"."];
+    problem(critical_if(blocks_writes), "stall", summary, evidence, &advice)
 }
 
 fn dangerous_flags(cluster: &Cluster<'_>) -> impl Iterator<Item = Option<Problem>> {

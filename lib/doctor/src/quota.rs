@@ -1,5 +1,6 @@
 //! Checks the quota. It offers a command only if the figures show that the command makes enough room.
 
+use trilith_proto::etcdserverpb as pb;
 use trilith_proto::trilithpb::Usage;
 use trilith_telemetry::log_value::human_bytes;
 
@@ -43,7 +44,7 @@ pub(crate) fn check(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<Prob
             (vec![advice], remedies)
         }
         // While a member is above its quota, its next write would raise the alarm again.
-        None => (vec![cause(usage), RAISE, RUNBOOK], Vec::new()),
+        None => ([&advice_without_command(cluster, usage)[..], &[RUNBOOK]].concat(), Vec::new()),
     };
 
     let summary =
@@ -58,8 +59,9 @@ fn way_out(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<(&'static str
         return Some(("There is room again, so only the alarm is left.", Vec::new()));
     }
 
-    // The command fails at a member that does not answer, and at a learner of etcd.
-    let reaches_all = cluster.silent.is_empty() && cluster.list.iter().all(|member| !member.is_learner);
+    // The command needs an address of each member, and a learner of etcd refuses it.
+    let is_reached = |listed: &pb::Member| !listed.is_learner && cluster.endpoint_of(listed.id).is_some();
+    let reaches_all = cluster.list.iter().all(is_reached);
     if reaches_all && all_fit(cluster, bytes_in_use) {
         return Some((
             "Free pages take the space, and a defragmentation returns them.",
@@ -67,28 +69,49 @@ fn way_out(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<(&'static str
         ));
     }
 
-    // Compression only lowers this bound. etcd's half-empty pages can exceed it.
-    let usage = usage.filter(|_| cluster.members.iter().all(Member::is_trilith))?;
-    let live_bytes = usage.live_bytes.saturating_add(usage.keys.saturating_mul(KEY_OVERHEAD_BYTES));
+    let tombstones = cluster.reports.iter().find_map(|report| report.latest_tombstones.as_ref())?;
+    let tombstone_bytes = stored_bytes_max(tombstones.keys, tombstones.history_bytes);
+    let kept_bytes = live_bytes_max(cluster, usage)?.saturating_add(tombstone_bytes);
+
     let revision = cluster.members.iter().map(Member::revision).max()?;
     let is_compacted = cluster.members.iter().any(|member| member.metrics.compact_revision() >= revision);
-    (!is_compacted && all_fit(cluster, |_| live_bytes)).then(|| {
+    (!is_compacted && all_fit(cluster, |_| kept_bytes)).then(|| {
         let advice =
             "History takes the space. To keep it, raise --quota-backend-bytes. Otherwise compact it.";
         (advice, vec![Remedy::Compact { revision }])
     })
 }
 
-/// What is known about the cause if no command is sure to help.
-fn cause(usage: Option<&Usage>) -> &'static str {
-    let Some(usage) = usage else {
-        return "These reports do not show whether live keys or history take the space. A compaction frees history.";
+/// The most that the live keys can take. None beside etcd, whose half-empty pages have no such bound.
+fn live_bytes_max(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<u64> {
+    let usage = usage.filter(|_| cluster.members.iter().all(Member::is_trilith))?;
+    Some(stored_bytes_max(usage.keys, usage.live_bytes))
+}
+
+/// Compression only lowers this bound.
+fn stored_bytes_max(keys: u64, bytes: u64) -> u64 {
+    bytes.saturating_add(keys.saturating_mul(KEY_OVERHEAD_BYTES))
+}
+
+/// What is known about the cause if no command is sure to help, and what follows from it.
+fn advice_without_command(cluster: &Cluster<'_>, usage: Option<&Usage>) -> [&'static str; 2] {
+    let Some(keys) = usage else {
+        let cause =
+            "No report shows whether live keys or history take the space. A compaction frees only history.";
+        return [cause, RAISE];
     };
-    let all_bytes = usage.live_bytes.saturating_add(usage.history_bytes);
-    if percent(usage.history_bytes, all_bytes) < HISTORY_PERCENT_MIN {
-        "Live keys take the space, and there is little history to discard."
+    if live_bytes_max(cluster, usage).is_some_and(|bytes| all_fit(cluster, |_| bytes)) {
+        return [
+            "The live keys would fit, but a compaction keeps the tombstones of its own revision.",
+            "After a large delete, it needs a later revision to free them.",
+        ];
+    }
+
+    let all_bytes = keys.live_bytes.saturating_add(keys.history_bytes);
+    if percent(keys.history_bytes, all_bytes) < HISTORY_PERCENT_MIN {
+        ["Live keys take the space, and there is little history to discard.", RAISE]
     } else {
-        "Discarding the history may not free enough."
+        ["Discarding the history may not free enough.", RAISE]
     }
 }
 

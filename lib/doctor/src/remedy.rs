@@ -11,9 +11,11 @@ const LONG_TIMEOUT: &str = "--command-timeout=30m";
 /// How the reader of a diagnosis runs `etcdctl`.
 #[derive(Debug, Clone)]
 pub struct Etcdctl {
-    /// The program, and the flags with which it reaches the cluster. Neither is quoted.
+    /// The program, and its flags for a connection, apart from the endpoints. Neither is quoted.
     pub words: Vec<String>,
-    /// Whether the environment sets `--command-timeout`. `etcdctl` refuses the flag then.
+    /// Whether the environment sets `--endpoints`. `etcdctl` refuses a flag beside its variable.
+    pub has_endpoints_variable: bool,
+    /// The same for `--command-timeout`.
     pub has_timeout_variable: bool,
     /// Whether `words` leave out a password or a token that the cluster needs.
     pub omits_secret: bool,
@@ -21,7 +23,12 @@ pub struct Etcdctl {
 
 impl Default for Etcdctl {
     fn default() -> Etcdctl {
-        Etcdctl { words: vec!["etcdctl".to_owned()], has_timeout_variable: false, omits_secret: false }
+        Etcdctl {
+            words: vec!["etcdctl".to_owned()],
+            has_endpoints_variable: false,
+            has_timeout_variable: false,
+            omits_secret: false,
+        }
     }
 }
 
@@ -35,6 +42,7 @@ pub(crate) enum Remedy {
     Compact {
         revision: u64,
     },
+    /// Only if the endpoints are those of all members.
     Defragment,
     DisarmAlarms,
 }
@@ -56,15 +64,23 @@ impl Remedy {
         }
     }
 
-    fn command(self, etcdctl: &Etcdctl) -> String {
+    fn command(self, etcdctl: &Etcdctl, endpoints: &[&str]) -> String {
         let (arguments, takes_long) = match self {
             Remedy::RemoveMember { id } => (format!("member remove {id:x}"), false),
             Remedy::Compact { revision } => (format!("compact --physical {revision}"), true),
-            Remedy::Defragment => ("defrag --cluster".to_owned(), true),
+            Remedy::Defragment => ("defrag".to_owned(), true),
             Remedy::DisarmAlarms => ("alarm disarm".to_owned(), false),
         };
 
         let mut words: Vec<String> = etcdctl.words.iter().map(|word| shell_word(word)).collect();
+        if !endpoints.is_empty() {
+            let endpoints = shell_word(&endpoints.join(","));
+            if etcdctl.has_endpoints_variable {
+                words.insert(0, format!("ETCDCTL_ENDPOINTS={endpoints}"));
+            } else {
+                words.push(format!("--endpoints={endpoints}"));
+            }
+        }
         words.push(arguments);
         if takes_long && !etcdctl.has_timeout_variable {
             words.push(LONG_TIMEOUT.to_owned());
@@ -74,7 +90,7 @@ impl Remedy {
 }
 
 /// The costs of these steps as comments, and then their command.
-pub(crate) fn lines(remedies: &[Remedy], etcdctl: &Etcdctl) -> Vec<String> {
+pub(crate) fn lines(remedies: &[Remedy], etcdctl: &Etcdctl, endpoints: &[&str]) -> Vec<String> {
     let costs = remedies.iter().filter_map(|remedy| remedy.cost());
     let mut lines: Vec<String> = costs.map(|cost| comment(&cost)).collect();
     if etcdctl.omits_secret {
@@ -82,7 +98,7 @@ pub(crate) fn lines(remedies: &[Remedy], etcdctl: &Etcdctl) -> Vec<String> {
     }
 
     // On one line, a failure ends the fix, and no prompt for a password reads the next step.
-    let commands: Vec<String> = remedies.iter().map(|remedy| remedy.command(etcdctl)).collect();
+    let commands: Vec<String> = remedies.iter().map(|remedy| remedy.command(etcdctl, endpoints)).collect();
     lines.push(commands.join(" && "));
     lines
 }

@@ -61,6 +61,10 @@ fn set_log_end(report: &mut Report, term: u64, index: u64) {
     add(report, &format!("trilith_log_last_term {term}\ntrilith_log_last_index {index}"));
 }
 
+fn set_connected(report: &mut Report, peer: u64, is_connected: bool) {
+    add(report, &format!("etcd_network_active_peers{{Remote=\"{peer}\"}} {}", u8::from(is_connected)));
+}
+
 fn diagnose(reports: &[Report]) -> Diagnosis {
     judge(reports, &Etcdctl::default())
 }
@@ -166,6 +170,7 @@ fn survivors(mut reports: Vec<Report>) -> Vec<Report> {
     reports.truncate(2);
     for report in &mut reports {
         status(report).leader = 0;
+        set_connected(report, 3 - report.id, true);
         report.members.extend([4, 5].map(|id| Member { id, ..Member::default() }));
     }
     reports
@@ -201,15 +206,64 @@ fn no_survivor_is_named_without_evidence() {
 
     let unexamined = Report { id: 2, running: true, ..Report::default() };
     let refused = Report { id: 2, absence: Absence::Refused.into(), ..Report::default() };
-    for other in [unexamined, refused] {
+    let repairing = Report { id: 2, absence: Absence::Unresponsive.into(), ..Report::default() };
+    for other in [unexamined, refused, repairing] {
         let mut reports = survivors(healthy_trilith());
         reports[1] = other;
         assert_eq!(chosen_survivor(&reports), None);
     }
 
+    let mut apart = survivors(healthy_trilith());
+    set_connected(&mut apart[0], 2, false);
+    assert_eq!(chosen_survivor(&apart), None, "one may be from before a restore");
+
+    let mut missed_by_restore = survivors(healthy());
+    status(&mut missed_by_restore[0]).raft_index += 1;
+    status(&mut missed_by_restore[1]).header.as_mut().unwrap().revision += 1;
+    assert_eq!(chosen_survivor(&missed_by_restore), None);
+
     let mut electing = healthy_trilith();
     electing.iter_mut().for_each(|report| status(report).leader = 0);
     assert_eq!(chosen_survivor(&electing), None);
+}
+
+#[test]
+fn without_a_member_list_every_member_must_have_been_tried() {
+    let mut survivor = survivors(healthy_trilith()).remove(0);
+    survivor.members.clear();
+    set_connected(&mut survivor, 2, false);
+    for id in 1..=3 {
+        add(&mut survivor, &format!("etcd_network_known_peers{{Remote=\"{id}\"}} 1"));
+    }
+
+    for (absences, expected) in [
+        (&[Absence::Down, Absence::Down][..], Some("1")),
+        (&[Absence::Down], None),
+        (&[Absence::Down, Absence::Down, Absence::Unresponsive], None),
+    ] {
+        let mut reports = vec![survivor.clone()];
+        reports.extend(
+            absences.iter().map(|absence| Report { absence: (*absence).into(), ..Report::default() }),
+        );
+        assert_eq!(chosen_survivor(&reports).as_deref(), expected, "{absences:?}");
+    }
+}
+
+#[test]
+fn a_stalled_majority_is_critical() {
+    let mut reports = healthy_trilith();
+    for (at, expected) in [(1, "warning stall"), (2, "critical stall")] {
+        reports[at].stall = "its log hangs".to_owned();
+        assert_found(&diagnose(&reports).findings, expected, "m2: its log hangs");
+    }
+}
+
+#[test]
+fn no_restart_is_advised_while_the_quorum_needs_every_member() {
+    let mut reports = healthy();
+    status(&mut reports[0]).db_size_quota = 2000;
+    assert!(diagnose(&reports).findings[0].fix[0].starts_with("# Restart"));
+    assert!(diagnose(&reports[..2]).findings[1].fix[0].starts_with("# Stop no member"));
 }
 
 #[test]
@@ -237,6 +291,7 @@ fn full(live_bytes: u64, history_bytes: u64) -> Vec<Report> {
     }
     let total = Some(Usage { keys: 1, live_bytes, history_bytes, ..Usage::default() });
     reports[0].usage = Some(UsageResponse { total, ..UsageResponse::default() });
+    reports[0].latest_tombstones = Some(Usage::default());
     reports
 }
 
@@ -247,7 +302,9 @@ fn a_compaction_is_offered_only_if_it_makes_room() {
     assert_eq!(commands(&diagnose(&full(600, 400))), [""; 0]);
     assert_found(&diagnose(&full(990, 10)).findings, "critical quota", "Live keys take the space");
 
-    let obstacles: [fn(&mut Report); 5] = [
+    let obstacles: [fn(&mut Report); 7] = [
+        |report| report.latest_tombstones = None,
+        |report| report.latest_tombstones = Some(Usage { keys: 3, history_bytes: 30, ..Usage::default() }),
         |report| add(report, "etcd_debugging_mvcc_compact_revision 50"),
         |report| report.usage = None,
         |report| report.restricted = true,
@@ -263,11 +320,26 @@ fn a_compaction_is_offered_only_if_it_makes_room() {
 
 #[test]
 fn a_command_runs_etcdctl_as_the_user_does() {
-    let words = ["./my ctl", "--cert=user's", "--endpoints=a:1,b:2"].map(str::to_owned).into();
-    let etcdctl = Etcdctl { words, has_timeout_variable: true, omits_secret: false };
-    let program = r"'./my ctl' '--cert=user'\''s' --endpoints=a:1,b:2";
-    let expected = format!("{program} compact --physical 50 && {program} alarm disarm");
-    assert_eq!(commands(&judge(&full(10, 990), &etcdctl)), [expected]);
+    let mut reports = full(10, 990);
+    for report in &mut reports {
+        report.endpoint = format!("m{}:1", report.id);
+    }
+    status(&mut reports[1]).is_learner = true;
+
+    for (has_endpoints_variable, program) in [
+        (false, r"'./my ctl' '--cert=user'\''s' --endpoints=m1:1,m3:1"),
+        (true, r"ETCDCTL_ENDPOINTS=m1:1,m3:1 './my ctl' '--cert=user'\''s'"),
+    ] {
+        let words = ["./my ctl", "--cert=user's"].map(str::to_owned).into();
+        let etcdctl =
+            Etcdctl { words, has_endpoints_variable, has_timeout_variable: true, omits_secret: false };
+        let expected = format!("{program} compact --physical 50 && {program} alarm disarm");
+        assert_eq!(commands(&judge(&reports, &etcdctl)), [expected]);
+    }
+
+    reports[0].endpoint.clear();
+    reports[2].endpoint.clear();
+    assert_found(&diagnose(&reports).findings, "critical quota, warning compaction", "Only a voter");
 }
 
 #[test]

@@ -20,10 +20,12 @@ use trilith_member::core::Handle;
 use trilith_member::decision::Answer;
 use trilith_member::service::inspect;
 use trilith_membership::poll::EMPTY_BODY;
+use trilith_process::runtime::Tokio;
 use trilith_proto::trilithpb::report::Absence;
 use trilith_proto::trilithpb::{
-    DiagnoseRequest, DiagnoseResult, Report, UsageRequest, UsageResponse, Watcher,
+    DiagnoseRequest, DiagnoseResult, Report, Usage, UsageRequest, UsageResponse, Watcher,
 };
+use trilith_rpc::blocking;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 use trilith_state::apply::members::{self, Member};
@@ -36,6 +38,8 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 const PREFIX_LEVELS: u32 = 4;
 const LARGEST_KEYS: u32 = 3;
+/// The most changes of one revision that a diagnosis reads.
+const CHANGES_MAX: usize = 10_000;
 const ALL_KEYS: KeyRange<'static> = KeyRange { start: b"\0", end: Some(b"") };
 
 #[derive(Debug)]
@@ -65,10 +69,14 @@ impl Doctor {
         let members = members::list(caller.root().view())?;
         let sums = UsageRequest { limit: 1, key_order: true, ..UsageRequest::default() };
         let (shared, mut keys) = join(self.gather(caller, &members), usage(caller, sums)).await;
+        let mut tombstones = None;
         if trilith_doctor::lacks_space(&Report { usage: keys.clone(), ..shared[0].clone() }) {
             let search =
                 UsageRequest { depth: PREFIX_LEVELS, limit: 1, largest: LARGEST_KEYS, ..Default::default() };
             keys = usage(caller, search).await.or(keys);
+            if keys.is_some() {
+                tombstones = timeout(USAGE_TIMEOUT, latest_tombstones(caller)).await.ok().flatten();
+            }
         }
 
         // The copy follows the last wait, since thousands of callers may wait at once.
@@ -77,6 +85,7 @@ impl Doctor {
             reports.iter_mut().for_each(redact);
         }
         reports[0].usage = keys;
+        reports[0].latest_tombstones = tombstones;
 
         Ok(Response::of(&DiagnoseResult {
             header: reports[0].status.as_ref().and_then(|status| status.header),
@@ -141,7 +150,9 @@ impl Doctor {
             let failure = "it runs etcd or an earlier Trilith, which only etcdctl doctor can ask".to_owned();
             return Report { id: peer.id, running: true, failure, ..Report::default() };
         }
-        absent(Absence::Refused, error.to_string())
+        // A member has its report a moment after it has begun to answer peers.
+        let is_starting = *code == StatusCode::SERVICE_UNAVAILABLE;
+        absent(if is_starting { Absence::Unresponsive } else { Absence::Refused }, error.to_string())
     }
 }
 
@@ -163,6 +174,27 @@ async fn usage(caller: &Handle, request: UsageRequest) -> Option<UsageResponse> 
     UsageResponse::decode(response.message()).ok()
 }
 
+/// Sums the keys that the latest revision has deleted. None if it has too many changes.
+async fn latest_tombstones(core: &Handle) -> Option<Usage> {
+    let root = core.root();
+    let count = move || {
+        let view = root.view();
+        let mut tombstones = Usage::default();
+        for (number, change) in view.changes(view.revision(), view.revision())?.enumerate() {
+            if number == CHANGES_MAX {
+                return Ok(None);
+            }
+            let change = change?;
+            if change.deleted {
+                tombstones.keys += 1;
+                tombstones.history_bytes += change.key.len() as u64;
+            }
+        }
+        Ok(Some(tombstones))
+    };
+    blocking::inspect(&Tokio, count).await.ok()?
+}
+
 /// Removes what only root may see: log lines, paths, and the key and caller of a watcher.
 fn redact(report: &mut Report) {
     report.restricted = true;
@@ -170,7 +202,9 @@ fn redact(report: &mut Report) {
     // The reason for a wait is a line of that member's log.
     match report.absence() {
         Absence::Empty => EMPTY_BODY.clone_into(&mut report.failure),
-        Absence::Unresponsive => "it repairs its data directory".clone_into(&mut report.failure),
+        Absence::Unresponsive => {
+            "it is starting, or repairs its data directory".clone_into(&mut report.failure)
+        }
         Absence::Down | Absence::Refused => {}
     }
     report.settings.retain(|setting| setting.flag != trilith_doctor::settings::BACKUP_URL);

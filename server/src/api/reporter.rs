@@ -94,10 +94,6 @@ impl Reporter {
 
     /// Tries what a client's linearizable read needs. The error is the reason why that would fail.
     async fn check_serving(&self) -> Result<(), String> {
-        if let Some(reason) = self.site.stall_reason() {
-            return Err(format!("it sends its clients to the others: {reason}"));
-        }
-
         let has_leader = self.core.status().leader != 0;
         match (self.core.is_ready(), has_leader) {
             (false, false) => {

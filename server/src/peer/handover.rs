@@ -4,7 +4,6 @@
 //! back its clients' new writes, and finish those in flight. A member resumes by itself in the next term, or after a
 //! time limit, so a leader that dies meanwhile leaves nothing behind.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,7 +48,7 @@ pub(super) enum Task {
 
 /// This member's report, as the value of its header.
 pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
-    let is_impaired = registry.is_stalled.load(Ordering::Relaxed) || core.is_disk_full() || core.is_damaged();
+    let is_impaired = registry.is_stalled() || core.is_disk_full() || core.is_damaged();
     let connected = registry.mutual_peers();
     let mut report = registry.link.policy().report(core.now(), core.is_ready() && !is_impaired, &connected);
     report.has_full_disk = core.is_disk_full();

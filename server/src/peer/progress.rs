@@ -1,6 +1,5 @@
 //! Both sides of `POST /raft/progress`, with which a member asks whether a peer can take its clients, or lead.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -47,7 +46,7 @@ pub(super) async fn respond(
     registry: &Registry,
     handle: &Handle,
 ) -> Result<Response<ResponseBody>, ErrorResponse> {
-    if registry.is_stalled.load(Ordering::Relaxed) || handle.is_disk_full() {
+    if registry.is_stalled() || handle.is_disk_full() {
         return Err(ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "this member cannot make progress"));
     }
     match handle.read_point_of_core().await {

@@ -1,10 +1,10 @@
 //! Tracks the set of peers, and owns the tasks that serve each one. Removing a peer ends its tasks.
 
 use std::collections::HashMap;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use trilith_proto::trilithpb::Report;
 use trilith_rpc::url::Url;
@@ -47,8 +47,8 @@ pub(super) struct Members {
 pub(super) struct Registry {
     pub(super) link: Arc<Link>,
     pub(super) runtime: Handle,
-    /// Whether this member cannot make progress.
-    pub(super) is_stalled: AtomicBool,
+    /// Why this member cannot make progress.
+    pub(super) stall: watch::Sender<Option<&'static str>>,
     pub(super) report_source: OnceLock<ReportSource>,
     members: Mutex<Members>,
 }
@@ -59,7 +59,7 @@ impl Registry {
         Registry {
             link,
             runtime: Handle::current(),
-            is_stalled: AtomicBool::new(false),
+            stall: watch::Sender::default(),
             report_source: OnceLock::new(),
             members: Mutex::default(),
         }
@@ -100,6 +100,10 @@ impl Registry {
         if let Some(running) = self.members().remotes.get_mut(&id) {
             self.add_streams(running);
         }
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stall.borrow().is_some()
     }
 
     /// A known member.

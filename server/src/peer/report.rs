@@ -21,9 +21,10 @@ use super::stream::ResponseBody;
 pub(super) const PATH: &str = "/raft/report";
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// This member's report, with the state of its connections. None until the member has a source.
+/// This member's report, with its stall and the state of its connections. None until the member has a source.
 pub(super) async fn own(registry: &Registry) -> Option<Report> {
     let mut report = registry.report_source.get()?().await;
+    registry.stall.borrow().unwrap_or_default().clone_into(&mut report.stall);
 
     for (id, running) in &registry.members().peers {
         let failure = running.peer.last_failure().map(|error| LinkFailure { id: *id, error });

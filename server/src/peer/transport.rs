@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use trilith_engine::Root;
@@ -274,9 +273,9 @@ impl Transport {
         poll::ask(&self.0.link.options.dialer, urls, limit).await
     }
 
-    /// Sets what this member tells peers that ask for its health.
-    pub(crate) fn set_stalled(&self, is_stalled: bool) {
-        self.0.is_stalled.store(is_stalled, Ordering::Relaxed);
+    /// Sets what this member tells peers that ask for its health or its report.
+    pub(crate) fn set_stall(&self, symptom: Option<&'static str>) {
+        self.0.stall.send_replace(symptom);
     }
 
     /// Offers this member as a leader, and hands over to members with a higher priority, until `stopped` completes.

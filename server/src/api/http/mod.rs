@@ -52,11 +52,6 @@ impl MemberSite {
         metrics::page(&self.core, &self.metrics, self.diversion.reason().is_some())
     }
 
-    /// Why the member sends its clients to the others, if it does.
-    pub(super) fn stall_reason(&self) -> Option<&'static str> {
-        self.diversion.reason()
-    }
-
     /// Turns the console on or off. It needs the JSON gateway on the same port.
     #[must_use]
     pub fn with_console(self, has_console: bool) -> MemberSite {

@@ -201,7 +201,7 @@ impl Monitor {
                 self.stall.set(None);
                 self.divert(None);
             }
-            self.peers.set_stalled(self.stall.get().is_some());
+            self.peers.set_stall(self.stall.get());
 
             // An election starts the count again, but only progress shows that the member has recovered.
             let position = Some((status.applied, self.reads.get()));

@@ -80,6 +80,7 @@ pub(super) async fn ask(config: &Config) -> Result<Vec<Report>, AskError> {
         Ok(Answer::Complete(mut reports)) => {
             if let Some(own) = reports.first_mut() {
                 own.endpoint = url;
+                mark_if_restricted(own);
             }
             return Ok(reports);
         }
@@ -106,6 +107,15 @@ pub(super) async fn ask(config: &Config) -> Result<Vec<Report>, AskError> {
     };
     let unix_seconds = unix_time().as_secs() as i64;
     Ok(vec![Report { id: header.member_id, unix_seconds, endpoint: url, ..report }])
+}
+
+/// Release 0.2 does not say that the caller is not root, and counts only the keys that the caller may read. It can be
+/// told by the paths that it removes.
+fn mark_if_restricted(report: &mut Report) {
+    if !report.restricted && report.volumes.iter().any(|volume| volume.path.is_empty()) {
+        report.restricted = true;
+        report.usage = None;
+    }
 }
 
 /// Returns when the server's certificate expires. Unlike the client, this gives up on a closed port at once.

@@ -7,9 +7,8 @@ use trilith_gocompat::pflag::FlagSet;
 
 use crate::ctl::{ENV_PREFIX, environment};
 
-/// The flags that choose the cluster and the connection to it. None of them is a secret.
-const CONNECTION_FLAGS: [&str; 10] = [
-    "endpoints",
+/// The flags for a connection, apart from the endpoints. None of them is a secret.
+const CONNECTION_FLAGS: [&str; 9] = [
     "discovery-srv",
     "discovery-srv-name",
     "insecure-discovery",
@@ -31,8 +30,7 @@ pub(super) fn of(flags: &FlagSet) -> Etcdctl {
     let program = env::args_os().next().unwrap_or_else(|| "etcdctl".into());
     let mut words = vec![program.to_string_lossy().into_owned()];
     for name in CONNECTION_FLAGS.into_iter().filter(|name| is_argument(name)) {
-        let value = if name == "endpoints" { flags.list(name).join(",") } else { flags.display(name) };
-        words.push(format!("--{name}={value}"));
+        words.push(format!("--{name}={}", flags.display(name)));
     }
 
     // A diagnosis ends up in tickets and logs, so it repeats no secret. Without its password, the command asks for it.
@@ -47,5 +45,10 @@ pub(super) fn of(flags: &FlagSet) -> Etcdctl {
         words.push(format!("--user={name}"));
     }
 
-    Etcdctl { words, has_timeout_variable: has_variable("command-timeout"), omits_secret }
+    Etcdctl {
+        words,
+        has_endpoints_variable: has_variable("endpoints"),
+        has_timeout_variable: has_variable("command-timeout"),
+        omits_secret,
+    }
 }

@@ -1,7 +1,7 @@
 //! Has a member serve a linearizable read and hash its keys. etcd's status shows no fault of either.
 
 use trilith_doctor::Metrics;
-use trilith_proto::etcdserverpb::{HashKvRequest, RangeRequest};
+use trilith_proto::etcdserverpb::{HashKvRequest, RangeRequest, ResponseHeader};
 use trilith_proto::trilithpb::Report;
 use trilith_proto::trilithpb::report::KeyHash;
 use trilith_rpc::status::{PERMISSION_DENIED, USER_EMPTY};
@@ -15,12 +15,12 @@ pub(super) async fn add(report: &mut Report, config: &Config, known_revision: i6
     let outcome = async {
         let client = config.connect(config.deadline()).await.map_err(|failure| failure.text)?;
 
-        let read = read_revision(&client).await;
-        key_hash.read_revision = read.inspect_err(|error| {
+        let read = read(&client).await.inspect_err(|error| {
             if !is_denial(error) && report.refusal.is_empty() {
                 report.refusal = format!("a linearizable read fails: {error}");
             }
         })?;
+        key_hash.read_revision = revision_at(report.id, read)?;
 
         // At the revision of its last compaction, etcd refuses a hash or returns a remembered one. That revision is
         // then the latest, and 0 asks for a new hash of it.
@@ -29,7 +29,7 @@ pub(super) async fn add(report: &mut Report, config: &Config, known_revision: i6
         let client = client.with_deadline(config.deadline() + DIAGNOSIS_TIME);
         let response = client.call(client.maintenance().hash_kv(HashKvRequest { revision })).await?;
 
-        let latest = response.header.map_or(0, |header| header.revision);
+        let latest = revision_at(report.id, response.header)?;
         key_hash.revision = if is_compacted { latest } else { revision };
         key_hash.compact_revision = response.compact_revision;
         key_hash.hash = response.hash;
@@ -43,10 +43,17 @@ pub(super) async fn add(report: &mut Report, config: &Config, known_revision: i6
     report.key_hash = Some(key_hash);
 }
 
-async fn read_revision(client: &Client) -> Result<i64, String> {
+async fn read(client: &Client) -> Result<Option<ResponseHeader>, String> {
     let request = RangeRequest { key: "health".into(), count_only: true, ..RangeRequest::default() };
-    let response = client.call(client.kv().range(request)).await?;
-    Ok(response.header.map_or(0, |header| header.revision))
+    Ok(client.call(client.kv().range(request)).await?.header)
+}
+
+/// The revision in a response, if it comes from this member.
+fn revision_at(member_id: u64, header: Option<ResponseHeader>) -> Result<i64, String> {
+    match header {
+        Some(header) if header.member_id == member_id => Ok(header.revision),
+        _ => Err("another member has answered at its address, as behind a load balancer".to_owned()),
+    }
 }
 
 /// etcd checks permissions after a read has gone through consensus, so a denial is no fault of the member.

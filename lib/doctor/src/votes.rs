@@ -1,0 +1,42 @@
+//! Counts the voters that are up.
+
+use crate::cluster::Cluster;
+
+/// The voters of the member list.
+#[derive(Clone, Copy)]
+pub(crate) struct Votes {
+    up: usize,
+    all: usize,
+}
+
+impl Votes {
+    /// None without a member list.
+    pub(crate) fn of(cluster: &Cluster<'_>) -> Option<Votes> {
+        let all = cluster.list.iter().filter(|member| !member.is_learner).count();
+        let missing = cluster.missing().filter(|silent| !silent.listed.is_learner).count();
+        (all > 0).then(|| Votes { up: all - missing, all })
+    }
+
+    fn quorum(self) -> usize {
+        self.all / 2 + 1
+    }
+
+    /// The votes if this many further voters did not count.
+    pub(crate) fn without(self, voters: usize) -> Votes {
+        Votes { up: self.up.saturating_sub(voters), ..self }
+    }
+
+    pub(crate) fn are_too_few(self) -> bool {
+        self.up < self.quorum()
+    }
+
+    /// Whether a voter is missing, and the quorum needs all others.
+    pub(crate) fn have_no_margin(self) -> bool {
+        self.up < self.all && self.up <= self.quorum()
+    }
+
+    pub(crate) fn describe(self) -> String {
+        let margin = if self.up == self.quorum() { ", so no further one may fail" } else { "" };
+        format!("{} of {} voters are up; a quorum is {}{margin}", self.up, self.all, self.quorum())
+    }
+}

@@ -94,7 +94,7 @@ affinity: {}
 
 # The service NAME-client.
 service:
-  # ClusterIP, NodePort or LoadBalancer. If it is empty, Helm leaves the type alone, which is ClusterIP at first.
+  # ClusterIP, NodePort or LoadBalancer. If it is empty, the chart sets no type, and Kubernetes defaults to ClusterIP.
   type: ""
   labels: {}
   annotations: {}

@@ -103,7 +103,7 @@ END
     kube-apiserver --etcd-servers=http://127.0.0.1:2379 --{bind,advertise}-address=127.0.0.1 --token-auth-file=tokens \
         --{tls-cert,service-account-key}-file=api.crt --{tls-private,service-account-signing}-key-file=api.key \
         --service-account-issuer=test --endpoint-reconciler-type=none --service-cluster-ip-range=10.0.0.0/24 \
-        --disable-admission-plugins=ServiceAccount,StorageObjectInUseProtection 2>api.log &
+        --authorization-mode=RBAC --disable-admission-plugins=ServiceAccount,StorageObjectInUseProtection 2>api.log &
     eventually curl -fsS --cacert ca.crt -H 'Authorization: Bearer admin' https://localhost:6443/readyz
 
     kubectl create --validate=false --filename - <<END

@@ -110,6 +110,10 @@ class Release:
         arguments = [f"--set-json={key}={json.dumps(value)}" for key, value in settings.items()]
         return self.helm(verb, self.helm_name, self.chart, *arguments, hook_can_end=hook_can_end)
 
+    def upgrade(self, *flags: str) -> Result:
+        """Upgrades with the values of the last revision, and these flags."""
+        return self.run("helm", "upgrade", self.helm_name, self.chart, "--reuse-values", *flags)
+
     def revisions(self) -> list[int]:
         history = subprocess.check_output(["helm", "history", self.helm_name, "--output=json"])
         return [entry["revision"] for entry in json.loads(history)]

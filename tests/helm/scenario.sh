@@ -84,7 +84,7 @@ check_subchart() {
 
     objects --set "$all" --values "$REPOSITORY/tests/helm/metadata.yaml" >objects.json
     jq -e 'all(.metadata | .labels.team == "a" and .annotations.owner == "b")' objects.json
-    jq -e 'map(.spec.template // empty) | length == 4
+    jq -e 'map(.spec.template // empty) | length == 5
         and all(.metadata.labels.team == "a" and .metadata.labels.tier == "c" and .spec.affinity.nodeAffinity)' \
         objects.json
     jq -e '.[] | select(.kind == "StatefulSet").spec | .selector.matchLabels == {app: "shop"}
@@ -99,6 +99,26 @@ check_subchart() {
     helm template "$CHART" --set 'extraVolumeMounts[0].name=own,extraVolumeMounts[0].mountPath=/tmp' >own-tmp.yaml
     [ "$(grep -c /tmp own-tmp.yaml)" = 1 ]
     ok "a parent chart sets the names, labels, annotations, affinity and type of service"
+}
+
+# The namespace `default` has no kubelet, so these releases start no members.
+check_aliases() {
+    # This user may not read claims.
+    local shop=(helm --namespace default --kube-as-user deployer upgrade --install shop shop)
+    kubectl --namespace default create role deployer --verb '*' \
+        --resource secrets,services,statefulsets,poddisruptionbudgets,pods
+    kubectl --namespace default create rolebinding deployer --role deployer --user deployer
+    eventually kubectl --namespace default --as deployer get pods
+    "${shop[@]}"
+    refused 'would replace the cluster shop' "${shop[@]}" --set store.nameOverride=other
+
+    # Earlier charts wrote no such annotation.
+    kubectl --namespace default annotate statefulset shop trilith/chart-
+    sed -i 's/}]}$/}, {name: trilith, version: "*", alias: second}]}/' shop/Chart.yaml
+    refused 'two subcharts have the name shop' "${shop[@]}"
+    "${shop[@]}" --set second.nameOverride=second
+    kubectl --namespace default get statefulset shop shop-second
+    ok "an installation reads no claims, and a second alias gets a cluster only under a name of its own"
 }
 
 install_db() {
@@ -141,8 +161,8 @@ resize() {
     upgrade --set members=3
     settles 3 first
     helm rollback db 1
-    refused 'the claim data-db-3' upgrade --set members=5
-    refused 'set fullnameOverride to db' upgrade --set nameOverride=other
+    refused 'these claims exist: data-db-3' upgrade --set members=5
+    refused 'would replace the cluster db' upgrade --set nameOverride=other
     refused 'never overwritten' upgrade --set restore.url=s3://bucket/db
     refused 'at least one must stay' at 0 member retire https://db-{0,1,2}.db.test.svc:2380
     ok "three members become five, and three again"
@@ -152,6 +172,12 @@ is_backed_up() { etcdutl backup verify s3://bucket/db --identity identity --to-r
 has_stopped() { ! grep -qa -- '--name=d[b]-' /proc/[0-9]*/cmdline; }
 revision() { at 0 get key --write-out json | jq .header.revision; }
 
+# paste_manual FIRST_WORDS [SED_SCRIPT]: runs a block of the manual, in which in_pod stands in for `kubectl exec`.
+paste_manual() {
+    local edits="s/kubectl exec \(.*\) -- /in_pod \1 /; ${2:-}"
+    eval "$(sed -n "/^    $1/,/^\$/p" "$REPOSITORY/docs/helm.md" | sed "$edits")"
+}
+
 restore_backup() {
     local good
     eventually at 0 put key good
@@ -160,9 +186,13 @@ restore_backup() {
     eventually is_backed_up "$(revision)"
     install -m 644 identity "volumes/$(kubectl get pvc data-db-0 --output 'jsonpath={.metadata.uid}')"
     eventually in_pod db-0 etcdutl backup verify s3://bucket/db --identity /var/lib/etcd/identity
-    helm uninstall db
+
+    # Without its key, the backup fails the manual's check.
+    refused identity paste_manual 'kubectl exec db-0 -- etcdutl'
+    kubectl get statefulset/db pvc/data-db-0
+    paste_manual 'kubectl exec db-0 -- etcdutl' 's|bucket/db|& --identity /var/lib/etcd/identity|' 2>&1
     eventually has_stopped
-    kubectl delete pvc {data,log}-db-{0..4}
+    [ -z "$(kubectl get pvc --selector app=db --output name)" ]
 
     # This release takes its certificates and its password from existing secrets.
     kubectl create secret generic keys --from-file=identity --from-literal="password=$PASSWORD"
@@ -179,7 +209,7 @@ lose_volumes() {
     local before
     before=$(at 1 member list)
     eventually at 0 put key later
-    kubectl delete --ignore-not-found "pvc/"{data,log}"-$NAME-0" "pod/$NAME-0"
+    paste_manual 'kubectl wait' "s/db-0/$NAME-one/; s/db-1/$NAME-0/g; s/-one/-1/; s/db-2/$NAME-2/"
     eventually has_changed "$before"
     settles 3 later
     ok "a member of $NAME that has lost its volumes joins again"
@@ -236,12 +266,13 @@ start_platform
 case $EXTENT in
 random) sequences; exit ;;
 short) sequences --known --steps 4 & ;;
-long) sequences --known & ;;
+long) sequences --known --further & ;;
 esac
 sequences=$!
 
 check_files
 check_subchart
+check_aliases
 first_start
 resize
 restore_backup

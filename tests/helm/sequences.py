@@ -16,13 +16,15 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from release import Mistake, Release, Values, require
+from release import Mistake, Release, Values, require, wait_until
 from steps import Operator
 
 # The number of releases that run at once. platform.sh gives each its addresses.
 SLOTS = 4
 SIZES = [1, 3, 3, 5]
 MISTAKES: list[Mistake] = [None, None, None, None, "image", "flag"]
+MEMBER_DOWN = "would stop another member"
+PAUSE = '{"spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": null}}}'
 
 
 @dataclass(frozen=True)
@@ -50,7 +52,14 @@ def member_down(operator: Operator) -> None:
 
 def never_ready(operator: Operator) -> None:
     operator.install(Values(mistake="image"))
-    require(not operator.upgrade(Values(members=1)).succeeded, "a cluster without a quorum is shrunk")
+    refusal = operator.upgrade(Values(members=1))
+    require(not refusal.succeeded, "a cluster without a quorum is shrunk")
+    require("--no-hooks" not in refusal.output, "the refusal advises to shrink all the same")
+
+    release = operator.release
+    release.kubectl("patch", "statefulset", release.name, "--patch", PAUSE)
+    shrunk = release.upgrade("--set=members=1", "--no-hooks")
+    require("needs a quorum" in shrunk.output, "a cluster without a quorum is shrunk while rollouts are paused")
 
 
 def rollback_after_shrinking(operator: Operator) -> None:
@@ -68,11 +77,55 @@ def reinstall_with_fewer(operator: Operator) -> None:
     operator.reinstall(1)
 
 
+def changed_by_kubectl(operator: Operator) -> None:
+    """The check for a member that is down must see what runs, which is not always what Helm has applied."""
+    release = operator.release
+    operator.install(Values())
+    operator.upgrade(Values(mistake="image"))
+    release.kubectl("rollout", "undo", f"statefulset/{release.name}")
+    release.settle()
+    operator.lose_node(0)
+    require(MEMBER_DOWN in release.upgrade("--dry-run=server").output, "an upgrade repeats an undone rollout")
+
+    release.kubectl("delete", "statefulset", release.name, "--cascade=orphan")
+    require(MEMBER_DOWN in release.upgrade().output, "an upgrade restarts orphaned pods while one is down")
+
+    ready = release.ready_pods()
+    require(release.apply("upgrade", Values(), hook_can_end=True).succeeded, "orphaned pods get no StatefulSet")
+    release.settle()
+    require(release.ready_pods() == ready, "a new StatefulSet has restarted its pods")
+
+
+def grow_during_restart(operator: Operator) -> None:
+    operator.install(Values())
+    operator.upgrade(Values(members=1))
+    operator.lose_node(0)
+    require(not operator.upgrade(Values()).succeeded, "an upgrade has revived members")
+
+
+def rollback_without_space(operator: Operator) -> None:
+    release = operator.release
+    operator.install(Values())
+    release.upgrade("--set=extraEnv[0].name=ETCD_QUOTA_BACKEND_BYTES", "--set-string=extraEnv[0].value=1")
+    operator.record(Values())
+    release.settle()
+    wait_until("the alarm is raised", lambda: "NOSPACE" in release.etcdctl([0], "alarm", "list").output)
+
+    operator.rollback(1)
+    wait_until("the alarm is disarmed", lambda: release.etcdctl([0], "alarm", "disarm").succeeded)
+
+
 KNOWN_SEQUENCES = [
     Sequence("member-down", member_down),
     Sequence("rollback-after-shrinking", rollback_after_shrinking, has_log=True),
     Sequence("never-ready", never_ready, has_password=True),
     Sequence("reinstall-with-fewer", reinstall_with_fewer),
+    Sequence("changed-by-kubectl", changed_by_kubectl),
+]
+# The short run leaves these out.
+FURTHER_SEQUENCES = [
+    Sequence("grow-during-restart", grow_during_restart),
+    Sequence("rollback-without-space", rollback_without_space),
 ]
 
 
@@ -140,11 +193,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("chart")
     parser.add_argument("--known", action="store_true", help="also run the sequences of known faults")
+    parser.add_argument("--further", action="store_true", help="also run those that the short run leaves out")
     parser.add_argument("--seeds", type=int, nargs="*", default=[])
     parser.add_argument("--steps", type=int, default=12, help="for each seed; default: 12")
     options = parser.parse_args()
 
     sequences = list(KNOWN_SEQUENCES) if options.known else []
+    if options.further:
+        sequences += FURTHER_SEQUENCES
     for seed in options.seeds:
         steps = partial(random_steps, seed, options.steps)
         sequences.append(Sequence(f"seed-{seed}", steps, has_password=seed % 2 == 1, has_log=seed % 3 == 0))

@@ -80,8 +80,8 @@ class Operator:
     def uninstall(self) -> None:
         self.release.run("helm", "uninstall", self.release.helm_name)
         # Helm leaves the jobs of hooks that have not succeeded.
-        jobs = [f"{self.release.name}-{job}" for job in ("auth", "rollback-needs-healthy-members")]
-        self.release.kubectl("delete", "job", *jobs, "--ignore-not-found")
+        jobs = ["auth", *(f"rollback-needs-healthy-member-{number}" for number in range(4))]
+        self.release.kubectl("delete", "job", *(f"{self.release.name}-{job}" for job in jobs), "--ignore-not-found")
         wait_until("the pods are gone", lambda: not self.release.pods())
 
     def change(self, values: Values, revision: int | None = None) -> Result:
@@ -122,14 +122,19 @@ class Operator:
         was_healthy = self.is_healthy()
         before = self.release.values()
         result = self.change(values)
+        require(result.succeeded or not commands(result.output, "delete"), "a refusal prints an unchecked deletion")
 
-        if old_claims := commands(result.output, "delete pvc "):
-            require(self.release.paste(old_claims[0]).succeeded, "the command for the old claims has failed")
+        # The refusal asks for a cluster that serves, and that no longer has the members of these claims.
+        old_claims = re.search(r"these claims exist: (.*)\.", result.output)
+        if old_claims and self.serves() and max(self.release.voters) < before.members:
+            self.release.kubectl("delete", "pvc", *old_claims[1].split())
             result = self.change(values)
+
         if not values.mistake:
             harmless = was_healthy or values == before
             require(result.succeeded or not harmless, "Helm has refused a harmless upgrade")
-            require(result.succeeded or commands(result.output, "patch"), "a refusal names no way out")
+            way_out = "restore the quorum|Wait until the cluster serves|pause rollouts"
+            require(result.succeeded or re.search(way_out, result.output), "a refusal names no way out")
             require(not was_healthy or self.is_healthy(), "an upgrade of a healthy cluster has not finished")
         return result
 

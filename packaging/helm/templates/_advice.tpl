@@ -16,51 +16,53 @@ them: server-side apply cannot remove the default `rollingUpdate`, which the str
   {{- dict "spec" (dict "updateStrategy" nil) | toJson }}'
 {{- end }}
 
-{{- /* Takes `root` and `claims`. */}}
+{{- /*
+Takes `root` and `claims`. No template can tell whether their members were removed, or whether the cluster that serves
+is the one that they belong to. So it prints no command.
+*/}}
 {{- define "trilith.advice.oldClaims" -}}
-the claim {{ first .claims }} has the data of a removed member. Delete all such claims, and upgrade again:
-
-    {{ include "trilith.kubectl" .root }} delete pvc {{ join " " .claims }}
+new members must start empty, but these claims exist: {{ join " " .claims }}.
+They may have the only copy of the data. Wait until the cluster serves, and check your keys and `etcdctl member list`.
+If the keys are there and the members of these claims are not, delete the claims, which discards their data for good,
+and upgrade again. Otherwise keep them, and see "Change the number of members" in docs/helm.md.
 {{- end }}
 
-{{- /* Takes `root` and the present number of `members`. */}}
+{{- /* Takes the present number of members. */}}
 {{- define "trilith.advice.noQuorum" -}}
-no pod is ready, and removing members needs a quorum. Upgrade with members={{ .members }} until the cluster serves.
-If you have lost the majority for good, pause rollouts, and upgrade again with --no-hooks:
-
-    {{ include "trilith.pauseRollouts" .root }}
+no pod is ready, and removing members needs a quorum. Keep all members and claims, and restore the quorum first.
+The pods' events and logs say why they are not ready. If other values cure them, upgrade to those with members={{ . }}.
+If most volumes are lost, see "A lost majority" in docs/helm.md.
 {{- end }}
 
-{{- /* Takes `root` and `pods`. */}}
+{{- /* Takes `root` and `running`. */}}
 {{- define "trilith.advice.memberDown" -}}
-this upgrade would stop another member while these pods are not ready: {{ join " " .pods }}.
+this upgrade would stop another member while these pods are not ready: {{ join " " .running.blockers }}.
+{{- if .running.orphaned }}
+Their StatefulSet is missing. Create it again first: upgrade with the chart and the values that the ready pods have.
+The values in `storage` may differ.
+{{- else }}
 Wait for them, or repair them. If they need the new values to start, pause rollouts, and upgrade again:
 
     {{ include "trilith.pauseRollouts" .root }}
 
 The notes of that upgrade say how to go on.
 {{- end }}
+{{- end }}
 
 {{- /* Takes `root` and `running`. A rollout waits for the first pod that it replaces, which may need the others. */}}
 {{- define "trilith.advice.unreadyPods" -}}
 {{- $kubectl := include "trilith.kubectl" .root -}}
 Some pods were not ready before this upgrade, and the rollout may never reach them. Delete those that are still not
-ready, so that they start with the new values. They keep their data.
+ready, so that they start with the new values. Their claims stay.
 
     {{ $kubectl }} delete pod {{ join " " .running.down }} --ignore-not-found
-{{- if .running.serves }}
+{{- if and .running.serves .running.started }}
 
-A pod cannot start with the data of a removed member. Each of these commands deletes such data, if the log confirms it:
-{{ range .running.down }}
+A pod exits if the cluster has removed its member. Each of these commands looks for that in the pod's log. Only then
+does it delete the pod's claims, which discards their data for good. The pod then joins as a new member.
+{{ range .running.started }}
     {{ $kubectl }} logs {{ . }} --tail=10 | grep 'permanently removed' &&
         {{ $kubectl }} delete pvc/data-{{ . }} pvc/log-{{ . }} pod/{{ . }} --ignore-not-found
 {{- end }}
 {{- end }}
-{{- end }}
-
-{{- /* Takes `root` and `claims`. No template can tell whether their members have been removed. */}}
-{{- define "trilith.advice.surplusClaims" -}}
-An earlier release had more members, and has left these claims: {{ join " " .claims }}.
-If no pod becomes ready, or `etcdctl member list` shows their members, then the cluster needs them. In that case,
-uninstall this release, and install it again with the earlier number of members.
 {{- end }}

@@ -52,11 +52,11 @@ metadata:
   {{- end }}
 {{- end }}
 
-{{- /* The client URLs of the first `count` members, as part of a quoted string. Takes `root`. */}}
+{{- /* The client URLs of the members from `first` to below `end`, as part of a quoted string. Takes `root`. */}}
 {{- define "trilith.endpoints" }}
   {{- $name := include "trilith.name" .root }}
-  {{- range $n := until (int .count) }}
-    {{- if $n }}{{ ",\\\n" }}{{ end }}{{ include "trilith.scheme" $.root }}://{{ $name }}-{{ $n }}.$(DOMAIN):2379
+  {{- range $index, $n := untilStep (int .first) (int .end) 1 }}
+    {{- if $index }}{{ ",\\\n" }}{{ end }}{{ include "trilith.scheme" $.root }}://{{ $name }}-{{ $n }}.$(DOMAIN):2379
   {{- end }}
 {{- end }}
 

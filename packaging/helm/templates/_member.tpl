@@ -1,20 +1,11 @@
-{{- /* The pod template of the members. Any change of it restarts them. */}}
-{{- define "trilith.memberPod" }}
+{{- /* The `spec` of the members' pods. Any change of it restarts them. */}}
+{{- define "trilith.memberSpec" }}
 {{- $name := include "trilith.name" . }}
 {{- $scheme := include "trilith.scheme" . }}
 {{- $selector := printf "{matchLabels: {app: %s}}" $name }}
-{{- $endpoints := include "trilith.endpoints" (dict "root" . "count" .Values.members) }}
+{{- $endpoints := include "trilith.endpoints" (dict "root" . "first" 0 "end" .Values.members) }}
 {{- $restores := or .Values.restore.url .Values.restore.snapshot }}
 {{- $dataAccess := include "trilith.dataAccess" . | trimPrefix "\n" -}}
-metadata:
-  labels:
-    app: {{ $name }}
-    {{- with include "trilith.podLabels" . | fromJson }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
-  {{- with .Values.podAnnotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
 spec:
   {{- include "trilith.pod" . | nindent 2 }}
   {{- $affinity := .Values.affinity | default dict }}
@@ -173,4 +164,8 @@ spec:
         timeoutSeconds: 10
 {{- end }}
 
-{{- define "trilith.podChecksum" }}{{ include "trilith.memberPod" . | fromYaml | toJson | sha256sum }}{{ end }}
+{{- /* Covers all that the chart puts into the members' pod template. */}}
+{{- define "trilith.podChecksum" }}
+  {{- $spec := include "trilith.memberSpec" . | fromYaml }}
+  {{- list (include "trilith.podLabels" .) (.Values.podAnnotations | default dict) $spec | toJson | sha256sum }}
+{{- end }}

@@ -1,40 +1,93 @@
 {{- /* Facts about the running cluster. `helm template` cannot look them up, and sees no cluster. */}}
 
 {{- /*
-The cluster before this upgrade, as JSON. It is empty without a StatefulSet.
+The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet nor pods exist.
 
   members    their number
+  template   the pod template of the StatefulSet, or else the last pod, which a rollout updates first
   down       the pods that this upgrade keeps, and that are not ready
+  started    those of them whose container has started, and so has a log
   blockers   those of them that have a lower number than a ready pod
   serves     whether any pod is ready, which needs a quorum
+  restarts   whether this upgrade changes the pod template, or else any ready pod
   paused     whether an operator has stopped rollouts, with the strategy OnDelete
+  orphaned   whether the pods have no StatefulSet, as after `kubectl delete --cascade=orphan`
 */}}
 {{- define "trilith.running" }}
   {{- $name := include "trilith.name" . }}
+  {{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+
+  {{- $templates := list }}
+  {{- if $statefulSet }}
+    {{- $templates = list $statefulSet.spec.template }}
+  {{- else if .Release.IsUpgrade }}
+    {{- range $n := until (include "trilith.membersMax" . | int) }}
+      {{- $pod := lookup "v1" "Pod" $.Release.Namespace (print $name "-" $n) }}
+      {{- if and $pod (not $pod.metadata.deletionTimestamp) (include "trilith.isMember" $pod) }}
+        {{- $templates = append $templates $pod }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+
   {{- $running := dict }}
-  {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+  {{- with $template := last $templates }}
     {{- $members := 0 }}
-    {{- range (first .spec.template.spec.containers).command }}
+    {{- range (include "trilith.memberContainer" . | fromJson).command }}
       {{- if hasPrefix "--initial-cluster=" . }}{{ $members = splitList "," . | len }}{{ end }}
     {{- end }}
+    {{- $running = dict "members" $members "template" $template "orphaned" (not $statefulSet) }}
+    {{- $_ := set $running "paused" (and $statefulSet (eq $statefulSet.spec.updateStrategy.type "OnDelete")) }}
 
-    {{- $down := list }}
-    {{- $blockers := list }}
-    {{- $serves := false }}
-    {{- range $n := until $members }}
-      {{- $pod := print $name "-" $n }}
-      {{- if include "trilith.isReady" (lookup "v1" "Pod" $.Release.Namespace $pod) }}
-        {{- $blockers = $down }}
-        {{- $serves = true }}
-      {{- else if lt $n (int $.Values.members) }}
-        {{- $down = append $down $pod }}
+    {{- range $templates }}
+      {{- $matters := or $statefulSet (include "trilith.isReady" .) }}
+      {{- if and $matters (include "trilith.differs" (dict "root" $ "template" .)) }}
+        {{- $_ := set $running "restarts" true }}
       {{- end }}
     {{- end }}
 
-    {{- $paused := eq .spec.updateStrategy.type "OnDelete" }}
-    {{- $running = dict "members" $members "down" $down "blockers" $blockers "serves" $serves "paused" $paused }}
+    {{- $down := list }}
+    {{- $started := list }}
+    {{- range $n := until $members }}
+      {{- $podName := print $name "-" $n }}
+      {{- $pod := lookup "v1" "Pod" $.Release.Namespace $podName }}
+      {{- if include "trilith.isReady" $pod }}
+        {{- $_ := set $running "blockers" $down }}
+        {{- $_ := set $running "serves" true }}
+      {{- else if lt $n (int $.Values.members) }}
+        {{- $down = append $down $podName }}
+        {{- if eq (dig "status" "phase" "" $pod) "Running" }}{{ $started = append $started $podName }}{{ end }}
+      {{- end }}
+    {{- end }}
+    {{- $_ := set $running "down" $down }}
+    {{- $_ := set $running "started" $started }}
   {{- end }}
   {{- toJson $running }}
+{{- end }}
+
+{{- /* The member's container in a pod or a pod template, as JSON. A webhook may have put others before it. */}}
+{{- define "trilith.memberContainer" }}
+  {{- $container := dict }}
+  {{- range .spec.containers }}
+    {{- if eq .name "etcd" }}{{ $container = . }}{{ end }}
+  {{- end }}
+  {{- toJson $container }}
+{{- end }}
+
+{{- /* Whether a pod or a pod template is one of this chart. */}}
+{{- define "trilith.isMember" }}
+  {{- if include "trilith.memberContainer" . | contains "--trilith-join=" }}true{{ end }}
+{{- end }}
+
+{{- /*
+Whether a pod or a pod `template` differs from what the chart renders now. Takes `root`. Kubernetes adds defaults, so
+the checksum stands for most fields. `kubectl set image` and `kubectl edit` leave it as it is.
+*/}}
+{{- define "trilith.differs" }}
+  {{- $checksum := dig "metadata" "annotations" "trilith/pod-checksum" "" .template }}
+  {{- $live := include "trilith.memberContainer" .template | fromJson }}
+  {{- $wanted := include "trilith.memberSpec" .root | fromYaml | include "trilith.memberContainer" | fromJson }}
+  {{- $runsSame := deepEqual (pick $live "image" "command") (pick $wanted "image" "command") }}
+  {{- if or (ne $checksum (include "trilith.podChecksum" .root)) (not $runsSame) }}true{{ end }}
 {{- end }}
 
 {{- /* Takes a pod, which may be missing. One that is being deleted can still report that it is ready. */}}
@@ -60,14 +113,16 @@ The cluster before this upgrade, as JSON. It is empty without a StatefulSet.
   {{- toJson $claims }}
 {{- end }}
 
-{{- /* The name of the StatefulSet that this chart has in the release. A parent may use it under several aliases. */}}
+{{- /*
+The name of the StatefulSet that this chart has in the release, if that is known. A parent may use the chart under
+several aliases, so a subchart knows only a StatefulSet that has its alias in an annotation.
+*/}}
 {{- define "trilith.formerName" }}
+  {{- $isSubchart := contains "/charts/" .Template.BasePath }}
   {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
     {{- $annotations := .metadata.annotations | default dict }}
     {{- $inRelease := eq (get $annotations "meta.helm.sh/release-name") $.Release.Name }}
-    {{- $isTrilith := (first .spec.template.spec.containers).command | toJson | contains "--trilith-join=" }}
-    {{- /* Earlier charts wrote no such annotation. */}}
-    {{- $alias := get $annotations "trilith/chart" | default $.Chart.Name }}
-    {{- if and $inRelease $isTrilith (eq $alias $.Chart.Name) }}{{ .metadata.name }}{{ end }}
+    {{- $isOwn := or (not $isSubchart) (eq (get $annotations "trilith/chart") $.Chart.Name) }}
+    {{- if and $inRelease $isOwn (include "trilith.isMember" .spec.template) }}{{ .metadata.name }}{{ end }}
   {{- end }}
 {{- end }}

@@ -9,6 +9,15 @@
 {{- if not (kindIs "string" (fromYaml (print "name: " $name)).name) }}
   {{- fail (printf "YAML takes the name %s for a boolean or null; choose another" $name) }}
 {{- end }}
+{{- /* Helm would merge two aliases with one name. They find each other in `.Release`, which all charts share. */}}
+{{- if kindIs "map" .Release }}
+  {{- $key := print "trilith/" $name }}
+  {{- $owner := get .Release $key | default .Template.BasePath }}
+  {{- if ne $owner .Template.BasePath }}
+    {{- fail (printf "two subcharts have the name %s; give the new one a name of its own with nameOverride" $name) }}
+  {{- end }}
+  {{- $_ := set .Release $key $owner }}
+{{- end }}
 {{- if hasKey (include "trilith.podLabels" . | fromJson) "app" }}
   {{- fail "the label app selects the members; remove it from commonLabels and podLabels" }}
 {{- end }}

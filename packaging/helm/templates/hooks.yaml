@@ -19,17 +19,20 @@
 {{- end }}
 
 {{- /*
-A rollback renders nothing, so a job takes the place of upgrade-checks.yaml. It fails if a member is down, or if the
-rollback would revive removed members. The last pod may be down: a failed rollout stops there, and a rollback replaces
-that pod first. Of a failed job, Helm reports the name, so the name gives the reason.
+A rollback renders nothing, so jobs take the place of upgrade-checks.yaml. One fails if its member is down, or has been
+removed. The last pod may be down: a failed rollout stops there, and a rollback replaces that pod first. Of a failed
+job, Helm reports the name, so the name gives the reason.
+
+The member list is a linearizable read, as in the readiness probe. `endpoint health` would also fail on NOSPACE, which
+the rollback may cure.
 */}}
-{{- if gt $members 1 }}
-  {{- $job := dict "events" "pre-rollback" "args" (list "endpoint" "health") "endpoints" (sub $members 1) }}
+{{- range $n := until (sub $members 1 | int) }}
+  {{- $job := dict "events" "pre-rollback" "args" (list "member" "list") "first" $n "end" (add1 $n) }}
   {{- $job = merge $job (dict "timeout" "10s" "restartPolicy" "Never") }}
   {{- $_ := set $job "spec" (dict "backoffLimit" 0) }}
   {{- /* It runs before any member is removed. */}}
   {{- $_ := set $job "annotations" (dict "helm.sh/hook-weight" "-1" "helm.sh/hook-output-log-policy" "hook-failed") }}
-  {{- $_ := set $jobs (print (trunc 32 $name | trimSuffix "-") "-rollback-needs-healthy-members") $job }}
+  {{- $_ := set $jobs (print (trunc 31 $name | trimSuffix "-") "-rollback-needs-healthy-member-" $n) $job }}
 {{- end }}
 
 {{- /*
@@ -54,7 +57,7 @@ such hook, because it may be the cure for a lost quorum. A rollback renders noth
   {{- $_ := set $annotations "helm.sh/hook" . }}
   {{- $_ := set $annotations "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- end }}
-{{- $endpoints := include "trilith.endpoints" (dict "root" $ "count" ($job.endpoints | default $members)) }}
+{{- $endpoints := include "trilith.endpoints" (dict "root" $ "first" $job.first "end" ($job.end | default $members)) }}
 ---
 apiVersion: batch/v1
 kind: Job

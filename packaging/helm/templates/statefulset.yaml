@@ -1,6 +1,8 @@
 {{- $name := include "trilith.name" . }}
-{{- /* They tell the next upgrade whether it renames the cluster, and whether it restarts the members. */}}
-{{- $annotations := dict "trilith/chart" .Chart.Name "trilith/pod-checksum" (include "trilith.podChecksum" .) }}
+{{- /* It tells the next upgrade under which alias a parent has installed this StatefulSet. */}}
+{{- $annotations := dict "trilith/chart" .Chart.Name }}
+{{- /* It tells the next upgrade whether it restarts the members. It follows the template into pods and revisions. */}}
+{{- $checksum := dict "trilith/pod-checksum" (include "trilith.podChecksum" .) }}
 apiVersion: apps/v1
 kind: StatefulSet
 {{ include "trilith.metadata" (dict "root" $ "name" $name "annotations" $annotations) }}
@@ -23,4 +25,12 @@ spec:
         {{- end }}
     {{- end }}
     {{- end }}
-  template: {{- include "trilith.memberPod" . | nindent 4 }}
+  template:
+    metadata:
+      labels:
+        app: {{ $name }}
+        {{- with include "trilith.podLabels" . | fromJson }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      annotations: {{ merge $checksum (.Values.podAnnotations | default dict) | toJson }}
+    {{- include "trilith.memberSpec" . | nindent 4 }}

@@ -2,46 +2,43 @@
 {{- $name := include "trilith.name" . }}
 {{- $members := int .Values.members }}
 {{- $restores := or .Values.restore.url .Values.restore.snapshot }}
-{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $running := include "trilith.running" . | fromJson }}
 
-{{- if and .Release.IsUpgrade (not $statefulSet) }}
+{{- if and .Release.IsUpgrade (not $running) }}
   {{- with include "trilith.formerName" . }}
-    {{- fail (printf "a new name would replace the cluster by an empty one; set fullnameOverride to %s" .) }}
+    {{- fail (printf "the new name %s would replace the cluster %s by an empty one; keep the old name" $name .) }}
   {{- end }}
 {{- end }}
 
-{{- with $statefulSet }}
-  {{- $pod := .spec.template.spec }}
-  {{- $running := include "trilith.running" $ | fromJson }}
+{{- if $running }}
   {{- $before := int $running.members }}
+  {{- $command := (include "trilith.memberContainer" $running.template | fromJson).command }}
+  {{- $restoredBefore := false }}
+  {{- range $running.template.spec.initContainers }}
+    {{- $restoredBefore = or $restoredBefore (eq .name "restore") }}
+  {{- end }}
 
-  {{- if ne $.Values.tls.enabled (has "--peer-client-cert-auth" (first $pod.containers).command) }}
+  {{- if ne .Values.tls.enabled (has "--peer-client-cert-auth" $command) }}
     {{- fail "tls.enabled cannot change, because the cluster stores its peer URLs; restore into a new release" }}
   {{- end }}
-  {{- if and $restores (not $pod.initContainers) }}
+  {{- if and $restores (not $restoredBefore) }}
     {{- fail "a running cluster is never overwritten; restore into a new release" }}
   {{- end }}
   {{- if and $restores (gt $members $before) }}
     {{- fail "new members would restore instead of joining; clear restore.url and restore.snapshot" }}
   {{- end }}
 
-  {{- /* Without a quorum, such claims may have the data of members that were never removed, and that it needs. */}}
-  {{- if $running.serves }}
-    {{- with include "trilith.claims" (dict "root" $ "first" $before "end" $members) | fromJsonArray }}
-      {{- fail (include "trilith.advice.oldClaims" (dict "root" $ "claims" .)) }}
-    {{- end }}
+  {{- with include "trilith.claims" (dict "root" . "first" $before "end" $members) | fromJsonArray }}
+    {{- fail (include "trilith.advice.oldClaims" (dict "root" $ "claims" .)) }}
   {{- end }}
 
-  {{- if not $running.paused }}
-    {{- /* The job that removes members would wait for a quorum, and keep the new values from restoring it. */}}
-    {{- if and (lt $members $before) (not $running.serves) }}
-      {{- fail (include "trilith.advice.noQuorum" (dict "root" $ "members" $before)) }}
-    {{- end }}
+  {{- /* The pods that would stop may have the only copy, and a sole member without data founds an empty cluster. */}}
+  {{- if and (lt $members $before) (not $running.serves) }}
+    {{- fail (include "trilith.advice.noQuorum" $before) }}
+  {{- end }}
 
-    {{- /* Up to Kubernetes 1.36, a rollout goes from the last pod to the first, and ignores those still ahead. */}}
-    {{- $checksum := get (.metadata.annotations | default dict) "trilith/pod-checksum" }}
-    {{- if and $running.blockers (ne $checksum (include "trilith.podChecksum" $)) }}
-      {{- fail (include "trilith.advice.memberDown" (dict "root" $ "pods" $running.blockers)) }}
-    {{- end }}
+  {{- /* Up to Kubernetes 1.36, a rollout goes from the last pod to the first, and ignores those still ahead. */}}
+  {{- if and $running.blockers $running.restarts (not $running.paused) }}
+    {{- fail (include "trilith.advice.memberDown" (dict "root" . "running" $running)) }}
   {{- end }}
 {{- end }}

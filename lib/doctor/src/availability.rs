@@ -17,7 +17,8 @@ const READ_LOG: &str =
     "Read its log. After its start, a member takes no clients until it has a quorum and has caught up.";
 
 pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Problem> {
-    let mut problems = vec![closed_endpoints(cluster), unresponsive_endpoints(cluster)];
+    let mut problems =
+        vec![closed_endpoints(cluster), refusing_endpoints(cluster), unresponsive_endpoints(cluster)];
     match quorum::check(cluster) {
         // The other checks would only repeat its evidence.
         Some(no_quorum) => problems.insert(0, Some(no_quorum)),
@@ -87,14 +88,23 @@ fn judge_absence(silent: &Silent<'_>) -> (&'static str, &'static [&'static str],
 
 /// The failures of the addresses that belong to no missing member.
 fn endpoint_failures(cluster: &Cluster<'_>, absence: Absence) -> Vec<String> {
-    cluster.failed_endpoints(absence).map(|report| report.failure.clone()).collect()
+    let failed = cluster.reports.iter().filter(|report| report.id == 0 && report.absence() == absence);
+    failed.map(|report| report.failure.clone()).collect()
 }
 
 fn closed_endpoints(cluster: &Cluster<'_>) -> Option<Problem> {
     let is_total = cluster.members.is_empty();
     let summary = if is_total { "No endpoint answers" } else { "An endpoint does not answer" };
-    let advice = ["Start the member, or correct --endpoints and the TLS flags."];
+    let advice = ["Start the member, or correct --endpoints."];
     problem(critical_if(is_total), "endpoint", summary, endpoint_failures(cluster, Absence::Down), &advice)
+}
+
+fn refusing_endpoints(cluster: &Cluster<'_>) -> Option<Problem> {
+    let advice =
+        ["Check the TLS flags of etcdctl, the member's certificate, and that this is its client port."];
+    let summary = "An endpoint responds, but gives no report";
+    let evidence = endpoint_failures(cluster, Absence::Refused);
+    problem(critical_if(cluster.members.is_empty()), "endpoint", summary, evidence, &advice)
 }
 
 fn unresponsive_endpoints(cluster: &Cluster<'_>) -> Option<Problem> {
@@ -148,6 +158,13 @@ fn lag(cluster: &Cluster<'_>) -> Option<Problem> {
 /// A learner refuses logins, so its metrics are all that it can give. That is no fault, but without a member list,
 /// no diagnosis is complete.
 fn incomplete(cluster: &Cluster<'_>) -> Option<Problem> {
+    // This check runs only while there is a quorum.
+    if Votes::of(cluster).is_some_and(Votes::are_too_few) {
+        let evidence = ["the cluster has served a linearizable read, so some of them run".to_owned()];
+        let advice = ["Give --endpoints an address of each member that can be reached from here."];
+        return problem(WARNING, "incomplete", "Most voters could not be examined", evidence, &advice);
+    }
+
     let evidence = cluster.evidence(|member| {
         Some(member.report.failure.clone()).filter(|failure| !failure.is_empty() && !member.status.is_learner)
     });

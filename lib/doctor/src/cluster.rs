@@ -78,9 +78,7 @@ impl<'a> Silent<'a> {
         let failures: BTreeSet<&str> = strongest.map(|report| report.failure.as_str()).collect();
         let failure = Vec::from_iter(failures).join("; ");
 
-        // A gauge of a peer may lag behind, but a member's own response does not.
-        let has_responded = absence >= Absence::Empty;
-        let is_running = !has_responded && attempts.iter().any(|report| report.running);
+        let is_running = attempts.iter().any(|report| report.running);
         Silent { listed, name, absence, failure, is_running }
     }
 }
@@ -128,9 +126,16 @@ impl<'a> Cluster<'a> {
         Some(&own.find(|report| !report.endpoint.is_empty())?.endpoint)
     }
 
-    /// The failed attempts at addresses that belong to no known member.
-    pub(crate) fn failed_endpoints(&self, absence: Absence) -> impl Iterator<Item = &'a Report> {
-        self.reports.iter().filter(move |report| report.id == 0 && report.absence() == absence)
+    /// Whether a member has served a linearizable read for this diagnosis, which proves a quorum.
+    pub(crate) fn has_served_a_read(&self) -> bool {
+        let has_read = |report: &Report| report.key_hash.as_ref().is_some_and(|hash| hash.read_revision > 0);
+
+        // The first report is that of the member that was asked. Release 0.2 tries no read, and drops the refusals
+        // from the reports that it passes on.
+        let first = self.members.iter().find(|member| std::ptr::eq(member.report, &self.reports[0]));
+        let has_tried = |member: &Member<'_>| member.report.backup.is_some() && member.log_end().is_some();
+        self.reports.iter().any(has_read)
+            || first.is_some_and(|first| has_tried(first) && first.refusal().is_none())
     }
 
     /// Whether the reports come from more than one cluster.

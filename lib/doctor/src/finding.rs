@@ -5,7 +5,7 @@ use trilith_proto::trilithpb::Finding;
 use crate::cluster::Cluster;
 use crate::remedy::{self, Etcdctl, Remedy};
 use crate::text::{comment, printable};
-use crate::votes::Votes;
+use crate::votes;
 
 /// The severity of a finding that makes requests fail now, or puts data at risk.
 pub const CRITICAL: &str = "critical";
@@ -29,7 +29,8 @@ const BLOCKERS: [&str; 9] = [
 /// The advice of these findings is to restart members.
 const NEED_RESTARTS: [&str; 7] =
     ["versions", "settings", "dangerous-flag", "quota", "compaction", "slow-disk", "slow-link"];
-const NO_MARGIN: &str = "Stop no member until the missing ones are back: the quorum needs all that run.";
+const NO_MARGIN: &str =
+    "Stop no healthy member until all voters are known to be healthy: the quorum may need it.";
 
 /// What a check has found.
 pub(crate) struct Problem {
@@ -72,7 +73,7 @@ pub(crate) fn complete(cluster: &Cluster<'_>, problems: Vec<Problem>, etcdctl: &
     let voters = cluster.members.iter().filter(|member| !member.status.is_learner);
     let endpoints: Vec<&str> = voters.filter_map(|voter| cluster.endpoint_of(voter.id)).collect();
     let obstacle = obstacle(cluster, &problems, &endpoints);
-    let has_no_margin = Votes::of(cluster).is_some_and(Votes::have_no_margin);
+    let has_no_margin = votes::has_no_margin(cluster);
 
     let completed = |Problem { mut finding, remedies }| {
         if has_no_margin && NEED_RESTARTS.contains(&finding.check.as_str()) {

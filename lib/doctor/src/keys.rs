@@ -36,22 +36,23 @@ pub(crate) fn check(cluster: &Cluster<'_>) -> Option<Problem> {
     problem(CRITICAL, "diverged", "The members have different keys", evidence, &advice)
 }
 
-/// A line for each voter of etcd whose keys could not be compared with those of all other hashed members.
+/// A line for each member of etcd whose keys could not be compared with those of all other hashed members.
 pub(crate) fn not_compared(cluster: &Cluster<'_>) -> Vec<String> {
-    let voters = cluster.members.iter().filter(|member| !member.status.is_learner);
-    if voters.count() < 2 {
+    if cluster.members.len() < 2 {
         return Vec::new();
     }
 
+    let voters = cluster.members.iter().filter(|member| !member.status.is_learner).count();
     let hashes: Vec<&KeyHash> = cluster.members.iter().filter_map(hash_of).collect();
     cluster.evidence(|member| {
-        if member.is_trilith() || member.status.is_learner {
+        if member.is_trilith() {
             return None;
         }
         let reason = match &member.report.key_hash {
+            None if member.status.is_learner => "a learner gives no hash, so promote or remove it first",
             None => "it gave no hash",
             Some(own) if !own.failure.is_empty() => &own.failure,
-            Some(_) if hashes.len() < 2 => "no other member gave a hash",
+            Some(_) if hashes.len() < voters.min(2) => "no other member gave a hash",
             Some(own) if hashes.iter().any(|other| span(own) != span(other)) => {
                 "the hashes cover different revisions, as during a compaction"
             }

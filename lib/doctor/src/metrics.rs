@@ -4,14 +4,13 @@ use trilith_proto::etcdserverpb::{ResponseHeader, StatusResponse};
 
 pub(crate) const COMPACT_REVISION: &str = "etcd_debugging_mvcc_compact_revision";
 /// The starts of the names that the checks read.
-const USED: [&str; 12] = [
+const USED: [&str; 11] = [
     COMPACT_REVISION,
     "etcd_debugging_mvcc_db_compaction_last",
     "etcd_debugging_mvcc_keys_total",
     "etcd_debugging_mvcc_slow_watcher_total",
     "etcd_disk_wal_fsync_duration_seconds",
     "etcd_network_active_peers",
-    "etcd_network_known_peers",
     "etcd_network_peer_round_trip_time_seconds",
     "etcd_server_leader_changes_seen_total",
     "etcd_server_proposals_pending",
@@ -75,10 +74,10 @@ impl<'a> Metrics<'a> {
         Some(self.all("etcd_network_active_peers").find(|series| series.label("Remote") == peer)?.value > 0.0)
     }
 
-    /// The ids in the member's list, with its own. etcd 3.4 does not publish them.
-    pub(crate) fn known_members(self) -> impl Iterator<Item = u64> {
-        let known = self.all("etcd_network_known_peers").filter(|series| series.value > 0.0);
-        known.filter_map(|series| u64::from_str_radix(series.label("Remote"), 16).ok())
+    /// The peers that the member has a connection to.
+    pub(crate) fn connected_peers(self) -> impl Iterator<Item = u64> {
+        let active = self.all("etcd_network_active_peers").filter(|series| series.value > 0.0);
+        active.filter_map(|series| u64::from_str_radix(series.label("Remote"), 16).ok())
     }
 
     /// The revision of the last compaction; 0 if there was none, or if the page does not say.

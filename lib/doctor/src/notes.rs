@@ -36,6 +36,12 @@ fn not_examined(cluster: &Cluster<'_>) -> Option<Finding> {
         let missing = [
             (member.report.backup.is_none(), "free disk space, large keys"),
             (!member.is_trilith(), "the peer certificate, backups"),
+            (
+                member.report.backup.is_some()
+                    && member.uptime_seconds().is_some()
+                    && member.log_end().is_none(),
+                "dangerous flags and hanging disks, also those of the members that it has asked",
+            ),
             (member.setting(ELECTION).is_none(), "settings outside its command line"),
             (
                 member.uptime_seconds().is_none(),

@@ -10,6 +10,7 @@ use crate::settings::{DANGEROUS, FORCE_NEW_CLUSTER};
 use crate::votes::Votes;
 
 const DAY_SECONDS: f64 = 86_400.0;
+const DAY_MINUTES: f64 = 1440.0;
 /// The packaged alerts have the same two limits.
 const CERTIFICATE_DAYS_MIN: f64 = 14.0;
 const BACKUP_AGE_SECONDS_MAX: u64 = 300;
@@ -59,8 +60,11 @@ fn stalls(cluster: &Cluster<'_>) -> Option<Problem> {
     let stalled = stalled.count();
     let blocks_writes = Votes::of(cluster).is_some_and(|votes| votes.without(stalled).are_too_few());
 
-    let summary =
-        if blocks_writes { "Too many members are stalled: writes fail" } else { "A member is stalled" };
+    let summary = if blocks_writes {
+        "The quorum needs a stalled member: writes fail, or soon will"
+    } else {
+        "A member is stalled"
+    };
     let advice = ["Do not restart it. Check its disk, and see docs/operations.md, \"A stalled member\"."];
     problem(critical_if(blocks_writes), "stall", summary, evidence, &advice)
 }
@@ -91,11 +95,15 @@ fn certificates(member: &Member<'_>) -> Option<Problem> {
     for expiry in member.metrics.all("trilith_certificate_expiry_timestamp_seconds") {
         let port = expiry.label("port");
         let days = (expiry.value - member.report.unix_seconds as f64) / DAY_SECONDS;
+        let span = match days.abs() {
+            ..1.0 => format!("{:.0} minutes", (days.abs() * DAY_MINUTES).ceil()),
+            days => format!("{days:.1} days"),
+        };
         if days < 0.0 {
             has_expired = true;
-            evidence.push(format!("that of its {port} port expired {:.1} days ago", -days));
+            evidence.push(format!("that of its {port} port expired {span} ago"));
         } else if days < CERTIFICATE_DAYS_MIN {
-            evidence.push(format!("that of its {port} port expires in {days:.1} days"));
+            evidence.push(format!("that of its {port} port expires in {span}"));
         }
     }
 

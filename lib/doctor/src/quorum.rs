@@ -1,7 +1,5 @@
 //! Checks that a quorum exists. If a majority may be lost, it names the survivor that has the most writes.
 
-use std::collections::BTreeSet;
-
 use trilith_proto::trilithpb::report::Absence;
 
 use crate::cluster::{Cluster, Member};
@@ -12,6 +10,11 @@ use crate::votes::Votes;
 const RUNBOOK: &str = "docs/operations.md, \"Recover from a lost majority\"";
 
 pub(crate) fn check(cluster: &Cluster<'_>) -> Option<Problem> {
+    // Members that cannot be reached from here may still reach each other.
+    if cluster.has_served_a_read() {
+        return None;
+    }
+
     let votes = Votes::of(cluster);
     if cluster.leader().is_some() && !votes.is_some_and(Votes::are_too_few) {
         return None;
@@ -47,34 +50,41 @@ fn advice_without_majority(cluster: &Cluster<'_>) -> Vec<String> {
     // These members are not lost. A new cluster beside them would divide the data.
     if cluster.missing().any(|silent| silent.absence == Absence::Refused) {
         return vec![
-            "Members run, but refuse each other. Remove the cause that the errors name.".to_owned(),
+            "Not all missing members are lost: some respond with a refusal. Remove its cause.".to_owned(),
             "For another incarnation or cluster ID, see docs/starting.md, \"Another incarnation\"."
                 .to_owned(),
         ];
     }
 
     let mut advice = vec!["Start the missing members, or repair the network between them.".to_owned()];
-    match best_survivor(cluster) {
-        Some(survivor) => advice.extend([
-            format!(
-                "Only if they are lost for good: stop all members, and start {} alone with --force-new-cluster.",
-                describe(cluster, survivor)
-            ),
-            "No other member that has answered has more writes. A continuous backup may have more.".to_owned(),
-            "Cost: writes that only the lost members had are gone. All others must join again, without their data."
-                .to_owned(),
-            format!("Remove the flag before they join. See {RUNBOOK}."),
-        ]),
-        None => advice.extend([
+    let Some(survivor) = best_survivor(cluster) else {
+        advice.extend([
             "If they are lost for good, one survivor must continue alone. The wrong one loses acknowledged writes."
                 .to_owned(),
-            "These reports do not show which has the most. For that, --endpoints needs an address of every member, \
-             and those that run must answer and be connected."
-                .to_owned(),
-            format!("To compare them yourself, see {RUNBOOK}."),
-        ]),
-    }
+            format!("These reports do not show which has the most. To compare them, see {RUNBOOK}."),
+        ]);
+        return advice;
+    };
+
+    // No report can show that a member is lost, so the advice names those that the operator must check.
+    let compared = names(cluster.members.iter().map(|member| &member.name));
+    let others = match cluster.list {
+        [] => "Any other member".to_owned(),
+        _ => format!("Each of {}", names(cluster.silent.iter().map(|silent| &silent.name))),
+    };
+    advice.extend([
+        format!("Only {compared} could be compared. {others} may have later writes, and so may a continuous backup."),
+        "Check on their hosts that those members are lost for good, with their data. Only then:".to_owned(),
+        format!("stop all members, and start {} alone with --force-new-cluster.", describe(cluster, survivor)),
+        "Cost: writes that only the lost members had are gone. All others must join again, without their data."
+            .to_owned(),
+        format!("Remove the flag before they join. See {RUNBOOK}."),
+    ]);
     advice
+}
+
+fn names<'a>(names: impl Iterator<Item = &'a String>) -> String {
+    Vec::from_iter(names.map(|name| shell_word(name))).join(", ")
 }
 
 /// Without a member list, a member's name is only its id.
@@ -86,47 +96,35 @@ fn describe(cluster: &Cluster<'_>, survivor: &Member<'_>) -> String {
     }
 }
 
-/// The member that would keep the most writes in a cluster of its own. None unless the reports prove that.
+/// Of the members that have answered, the one that would keep the most writes in a cluster of its own. None if they
+/// cannot be compared, or if another member may be running.
 fn best_survivor<'a>(cluster: &'a Cluster<'a>) -> Option<&'a Member<'a>> {
-    if !are_all_others_gone(cluster) || !have_one_history(cluster) {
+    if has_sign_of_other_member(cluster) {
         return None;
     }
 
-    let members = &cluster.members;
-    if members.iter().all(|member| member.log_end().is_some()) {
-        // Trilith keeps its whole log.
-        return members.iter().max_by_key(|member| (member.log_end(), !member.status.is_learner));
+    match &cluster.members[..] {
+        // Without a list, nothing shows which other members there are, or that they were tried.
+        [_] if cluster.list.is_empty() => None,
+        // etcd cannot continue as a learner.
+        [sole] => Some(sole).filter(|sole| sole.is_trilith() || !sole.status.is_learner),
+        // etcd shows no end of its log, and also connects to a host that a restore has missed.
+        several if several.iter().all(|member| member.log_end().is_some()) && have_one_history(cluster) => {
+            several.iter().max_by_key(|member| (member.log_end(), !member.status.is_learner))
+        }
+        _ => None,
     }
-
-    let best = if members.iter().all(|member| !member.is_trilith() && member.status.raft_index > 0) {
-        // etcd keeps only what it knows to be committed. It also connects to a host that a restore has missed, whose
-        // index may be higher although its revision is not.
-        let best = members.iter().max_by_key(|member| (member.status.raft_index, !member.status.is_learner));
-        best.filter(|best| members.iter().all(|other| other.revision() <= best.revision()))
-    } else {
-        members.first().filter(|_| members.len() == 1)
-    };
-    // etcd cannot continue as a learner.
-    best.filter(|best| best.is_trilith() || !best.status.is_learner)
 }
 
-/// Whether each member without a report was tried, and is down or has no data. Any other may have later writes.
-fn are_all_others_gone(cluster: &Cluster<'_>) -> bool {
-    if !cluster.list.is_empty() {
-        let is_gone = |absence| matches!(absence, Absence::Down | Absence::Empty);
-        return cluster.silent.iter().all(|silent| !silent.is_running && is_gone(silent.absence));
-    }
+/// Whether anything has responded that may be a member with data, but has given no report.
+fn has_sign_of_other_member(cluster: &Cluster<'_>) -> bool {
+    let may_have_data = |absence| matches!(absence, Absence::Unresponsive | Absence::Refused);
+    let mut failed_endpoints = cluster.reports.iter().filter(|report| report.id == 0);
+    let mut connected_peers = cluster.members.iter().flat_map(|member| member.metrics.connected_peers());
 
-    // Without a list, nothing says whose address has failed. Only the numbers can be compared.
-    let known: BTreeSet<u64> =
-        cluster.members.iter().flat_map(|member| member.metrics.known_members()).collect();
-    let others: Vec<u64> = known.iter().copied().filter(|id| cluster.member(*id).is_none()).collect();
-    let is_connected =
-        |id: &u64| cluster.members.iter().any(|member| member.metrics.is_connected_to(*id) == Some(true));
-    !known.is_empty()
-        && !others.iter().any(is_connected)
-        && cluster.failed_endpoints(Absence::Unresponsive).count() == 0
-        && cluster.failed_endpoints(Absence::Down).count() >= others.len()
+    cluster.silent.iter().any(|silent| silent.is_running || may_have_data(silent.absence))
+        || failed_endpoints.any(|report| may_have_data(report.absence()))
+        || (cluster.list.is_empty() && connected_peers.any(|id| cluster.member(id).is_none()))
 }
 
 /// Whether the members accept each other. The logs of different restores or foundings cannot be compared.

@@ -1,6 +1,5 @@
 //! Checks the quota. It offers a command only if the figures show that the command makes enough room.
 
-use trilith_proto::etcdserverpb as pb;
 use trilith_proto::trilithpb::Usage;
 use trilith_telemetry::log_value::human_bytes;
 
@@ -16,6 +15,8 @@ const KEY_OVERHEAD_BYTES: u64 = 256;
 const HISTORY_PERCENT_MIN: u64 = 100 - QUOTA_PERCENT_MAX;
 
 const RAISE: &str = "Raise --quota-backend-bytes on one member at a time, or delete keys.";
+const UNKNOWN_QUOTA: &str =
+    "A member that has not answered may have a lower quota, and raise the alarm again.";
 const RUNBOOK: &str = "See docs/operations.md, \"Free space\". It also says how to disarm the alarm.";
 
 /// `usage` covers all keys.
@@ -39,6 +40,7 @@ pub(crate) fn check(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<Prob
     }
 
     let (advice, remedies) = match way_out(cluster, usage) {
+        Some((advice, _)) if !cluster.silent.is_empty() => (vec![advice, UNKNOWN_QUOTA, RUNBOOK], Vec::new()),
         Some((advice, mut remedies)) => {
             remedies.extend(has_alarm.then_some(Remedy::DisarmAlarms));
             (vec![advice], remedies)
@@ -57,16 +59,6 @@ pub(crate) fn check(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<Prob
 fn way_out(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<(&'static str, Vec<Remedy>)> {
     if all_fit(cluster, counted_bytes) {
         return Some(("There is room again, so only the alarm is left.", Vec::new()));
-    }
-
-    // The command needs an address of each member, and a learner of etcd refuses it.
-    let is_reached = |listed: &pb::Member| !listed.is_learner && cluster.endpoint_of(listed.id).is_some();
-    let reaches_all = cluster.list.iter().all(is_reached);
-    if reaches_all && all_fit(cluster, bytes_in_use) {
-        return Some((
-            "Free pages take the space, and a defragmentation returns them.",
-            vec![Remedy::Defragment],
-        ));
     }
 
     let tombstones = cluster.reports.iter().find_map(|report| report.latest_tombstones.as_ref())?;
@@ -95,6 +87,14 @@ fn stored_bytes_max(keys: u64, bytes: u64) -> u64 {
 
 /// What is known about the cause if no command is sure to help, and what follows from it.
 fn advice_without_command(cluster: &Cluster<'_>, usage: Option<&Usage>) -> [&'static str; 2] {
+    // There is no command, because etcd shows no free disk space. Before 3.7, it ends if a defragmentation lacks some.
+    if all_fit(cluster, bytes_in_use) {
+        return [
+            "Free pages take the space. Defragment the members of etcd, one at a time.",
+            "Check first that each has free disk space for a copy of the part in use. It serves nothing meanwhile.",
+        ];
+    }
+
     let Some(keys) = usage else {
         let cause =
             "No report shows whether live keys or history take the space. A compaction frees only history.";

@@ -5,7 +5,7 @@
 
 use crate::text::{comment, shell_word};
 
-/// The default of five seconds is too short for the whole of a large store.
+/// The default of five seconds is too short to compact a large store.
 const LONG_TIMEOUT: &str = "--command-timeout=30m";
 
 /// How the reader of a diagnosis runs `etcdctl`.
@@ -42,8 +42,6 @@ pub(crate) enum Remedy {
     Compact {
         revision: u64,
     },
-    /// Only if the endpoints are those of all members.
-    Defragment,
     DisarmAlarms,
 }
 
@@ -57,9 +55,6 @@ impl Remedy {
                 "Cost: the history before revision {revision} is lost. Watchers that need it must start over, and \
                  undo needs a backup for it."
             )),
-            Remedy::Defragment => {
-                Some("Cost: each member of etcd serves nothing while it rewrites its file.".to_owned())
-            }
             Remedy::DisarmAlarms => None,
         }
     }
@@ -68,7 +63,6 @@ impl Remedy {
         let (arguments, takes_long) = match self {
             Remedy::RemoveMember { id } => (format!("member remove {id:x}"), false),
             Remedy::Compact { revision } => (format!("compact --physical {revision}"), true),
-            Remedy::Defragment => ("defrag".to_owned(), true),
             Remedy::DisarmAlarms => ("alarm disarm".to_owned(), false),
         };
 

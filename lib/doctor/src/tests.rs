@@ -128,7 +128,12 @@ fn members_that_are_missing_or_behind() {
     stage("warning not-serving", "m3: it is slow", |m| m.refusal = "it is slow".to_owned());
     stage("warning lag", "m3: 4000 entries", |m| status(m).raft_applied_index = 1000);
     stage("warning incomplete", "denied", |m| m.failure = "denied".to_owned());
-    assert_found(&diagnose(&healthy()[..1]).findings, "critical quorum", "1 of 3 voters");
+
+    let mut alone = healthy().remove(0);
+    let down = "warning member-down, warning member-down, warning incomplete";
+    assert_found(&diagnose(std::slice::from_ref(&alone)).findings, down, "");
+    alone.key_hash = None;
+    assert_found(&diagnose(&[alone]).findings, "critical quorum", "1 of 3 voters");
     assert_found(&diagnose(&[Report::default()]).findings, "critical endpoint", "");
 }
 
@@ -158,7 +163,7 @@ fn a_members_own_response_outweighs_a_silent_port() {
         ..Report::default()
     };
     reports[2] = attempt(Absence::Refused, "another incarnation");
-    reports.push(Report { running: true, ..attempt(Absence::Unresponsive, "no response") });
+    reports.push(attempt(Absence::Unresponsive, "no response"));
 
     let findings = diagnose(&reports).findings;
     assert_eq!(findings[0].summary, "Member m3 runs, but is refused");
@@ -170,6 +175,7 @@ fn survivors(mut reports: Vec<Report>) -> Vec<Report> {
     reports.truncate(2);
     for report in &mut reports {
         status(report).leader = 0;
+        report.key_hash = None;
         set_connected(report, 3 - report.id, true);
         report.members.extend([4, 5].map(|id| Member { id, ..Member::default() }));
     }
@@ -191,11 +197,13 @@ fn the_survivor_has_the_latest_log() {
         assert_eq!(chosen_survivor(&reports).as_deref(), Some(expected), "term {term}, index {index}");
     }
 
-    let mut reports = survivors(healthy());
-    status(&mut reports[0]).raft_index += 1;
-    assert_eq!(chosen_survivor(&reports).as_deref(), Some("m1"));
-    status(&mut reports[0]).is_learner = true;
-    assert_eq!(chosen_survivor(&reports), None, "etcd cannot continue as a learner");
+    let mut sole = survivors(healthy());
+    sole.truncate(1);
+    set_connected(&mut sole[0], 2, false);
+    assert_eq!(chosen_survivor(&sole).as_deref(), Some("m1"));
+    assert_found(&diagnose(&sole).findings, "critical quorum", "Each of m2, m3, 4, 5 may have later writes");
+    status(&mut sole[0]).is_learner = true;
+    assert_eq!(chosen_survivor(&sole), None, "etcd cannot continue as a learner");
 }
 
 #[test]
@@ -217,10 +225,13 @@ fn no_survivor_is_named_without_evidence() {
     set_connected(&mut apart[0], 2, false);
     assert_eq!(chosen_survivor(&apart), None, "one may be from before a restore");
 
-    let mut missed_by_restore = survivors(healthy());
-    status(&mut missed_by_restore[0]).raft_index += 1;
-    status(&mut missed_by_restore[1]).header.as_mut().unwrap().revision += 1;
-    assert_eq!(chosen_survivor(&missed_by_restore), None);
+    assert_eq!(chosen_survivor(&survivors(healthy())), None, "etcd connects across a restore");
+
+    for absence in [Absence::Unresponsive, Absence::Refused] {
+        let mut reports = survivors(healthy_trilith());
+        reports.push(Report { absence: absence.into(), ..Report::default() });
+        assert_eq!(chosen_survivor(&reports), None, "an endpoint that is {absence:?}");
+    }
 
     let mut electing = healthy_trilith();
     electing.iter_mut().for_each(|report| status(report).leader = 0);
@@ -228,25 +239,19 @@ fn no_survivor_is_named_without_evidence() {
 }
 
 #[test]
-fn without_a_member_list_every_member_must_have_been_tried() {
-    let mut survivor = survivors(healthy_trilith()).remove(0);
-    survivor.members.clear();
-    set_connected(&mut survivor, 2, false);
-    for id in 1..=3 {
-        add(&mut survivor, &format!("etcd_network_known_peers{{Remote=\"{id}\"}} 1"));
-    }
+fn without_a_member_list_only_connected_survivors_are_compared() {
+    let mut reports = survivors(healthy_trilith());
+    reports.iter_mut().for_each(|report| report.members.clear());
+    set_log_end(&mut reports[0], 2, 5001);
+    assert_eq!(chosen_survivor(&reports).as_deref(), Some("1"));
 
-    for (absences, expected) in [
-        (&[Absence::Down, Absence::Down][..], Some("1")),
-        (&[Absence::Down], None),
-        (&[Absence::Down, Absence::Down, Absence::Unresponsive], None),
-    ] {
-        let mut reports = vec![survivor.clone()];
-        reports.extend(
-            absences.iter().map(|absence| Report { absence: (*absence).into(), ..Report::default() }),
-        );
-        assert_eq!(chosen_survivor(&reports).as_deref(), expected, "{absences:?}");
-    }
+    set_connected(&mut reports[0], 3, true);
+    assert_eq!(chosen_survivor(&reports), None, "a third member runs");
+
+    let mut sole = survivors(healthy_trilith()).remove(0);
+    sole.members.clear();
+    sole.metrics = healthy_trilith().remove(0).metrics;
+    assert_eq!(chosen_survivor(&[sole]), None);
 }
 
 #[test]
@@ -263,7 +268,9 @@ fn no_restart_is_advised_while_the_quorum_needs_every_member() {
     let mut reports = healthy();
     status(&mut reports[0]).db_size_quota = 2000;
     assert!(diagnose(&reports).findings[0].fix[0].starts_with("# Restart"));
-    assert!(diagnose(&reports[..2]).findings[1].fix[0].starts_with("# Stop no member"));
+    assert!(diagnose(&reports[..2]).findings[1].fix[0].starts_with("# Stop no healthy"));
+    reports[2].stall = "its log hangs".to_owned();
+    assert!(diagnose(&reports).findings[0].fix[0].starts_with("# Stop no healthy"));
 }
 
 #[test]
@@ -280,6 +287,10 @@ fn members_of_etcd_with_different_keys() {
     let diagnosis = diagnose(&reports);
     assert_found(&diagnosis.findings, "", "");
     assert_found(&diagnosis.notes[1..], "note migration-blocked", "different revisions");
+
+    reports[2].key_hash = None;
+    status(&mut reports[2]).is_learner = true;
+    assert_found(&diagnose(&reports).notes[1..], "note migration-blocked", "m3: its keys were not compared");
 }
 
 /// Trilith at its quota of 1,000 bytes, with one key.
@@ -301,6 +312,7 @@ fn a_compaction_is_offered_only_if_it_makes_room() {
     assert_eq!(commands(&diagnose(&full(500, 500))), [compact]);
     assert_eq!(commands(&diagnose(&full(600, 400))), [""; 0]);
     assert_found(&diagnose(&full(990, 10)).findings, "critical quota", "Live keys take the space");
+    assert_eq!(commands(&diagnose(&full(10, 990)[..2])), [""; 0], "the third quota is unknown");
 
     let obstacles: [fn(&mut Report); 7] = [
         |report| report.latest_tombstones = None,
@@ -478,6 +490,7 @@ fn notes_describe_both_directions_of_a_migration() {
 
     for report in &mut reports {
         report.backup = Some(TaskState::default());
+        set_log_end(report, 2, 5000);
         add(report, "trilith_etcd_db_size_bytes 2000");
     }
     assert_found(&diagnose(&reports).notes, "note way-back", "--quota-backend-bytes=5000");

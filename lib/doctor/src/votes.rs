@@ -30,13 +30,15 @@ impl Votes {
         self.up < self.quorum()
     }
 
-    /// Whether a voter is missing, and the quorum needs all others.
-    pub(crate) fn have_no_margin(self) -> bool {
-        self.up < self.all && self.up <= self.quorum()
-    }
-
     pub(crate) fn describe(self) -> String {
         let margin = if self.up == self.quorum() { ", so no further one may fail" } else { "" };
         format!("{} of {} voters are up; a quorum is {}{margin}", self.up, self.all, self.quorum())
     }
+}
+
+/// Whether a voter is not known to be sound, and the quorum needs all that are.
+pub(crate) fn has_no_margin(cluster: &Cluster<'_>) -> bool {
+    let voters = cluster.members.iter().filter(|member| !member.status.is_learner);
+    let sound = voters.filter(|voter| voter.refusal().is_none() && !voter.is_stalled()).count();
+    Votes::of(cluster).is_some_and(|votes| sound < votes.all && sound <= votes.quorum())
 }

@@ -24,7 +24,8 @@ pub(super) async fn run(
     listener: &Listener,
     election_timeouts: u32,
 ) -> Result<(), String> {
-    listener.set_wait_reason(&format!("it repairs its data directory from a peer: {damage}"));
+    // The damage has paths, which a peer of release 0.2 would show to any user.
+    listener.set_wait_reason("it repairs its data directory from a peer; its log names the damage");
     tokio::select! {
         outcome = Box::pin(attempts(repair, damage, config, dialer, listener, election_timeouts)) => outcome,
         never = listener.report_repair() => match never {},
@@ -62,9 +63,7 @@ async fn attempts(
             return Err(error);
         }
         log::warn!(error = reasons.as_str(); "no peer can repair the data directory yet; retrying");
-        listener.set_wait_reason(&format!(
-            "no peer can repair its data directory: {reasons}. The damage: {damage}"
-        ));
+        listener.set_wait_reason(&format!("no peer can repair its data directory: {reasons}"));
         sleep(config.election).await;
     }
 

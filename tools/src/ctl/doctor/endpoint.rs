@@ -47,6 +47,11 @@ impl Silence {
         Silence { absence: Absence::Down, error }
     }
 
+    /// Whatever has accepted the connection may be a member, so it never counts as down.
+    pub(super) fn refused(error: String) -> Silence {
+        Silence { absence: Absence::Refused, error }
+    }
+
     /// A member binds its client port at its start, but serves it only once it is ready.
     fn unresponsive() -> Silence {
         let error = "it accepts connections, but does not respond within --command-timeout".to_owned();
@@ -102,7 +107,7 @@ pub(super) async fn ask(config: &Config) -> Result<Vec<Report>, AskError> {
             Err(RequestError::Refused { code, text, .. }) if code == StatusCode::SERVICE_UNAVAILABLE => {
                 Silence { absence: Absence::Unresponsive, error: text }
             }
-            _ => Silence::down(report.failure),
+            _ => Silence::refused(report.failure),
         }));
     };
     let unix_seconds = unix_time().as_secs() as i64;
@@ -126,18 +131,20 @@ async fn dial(config: &Config, url: &Url) -> Result<Option<i64>, Silence> {
         dialed.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
     };
 
-    match connect(url, config.command_timeout).await {
+    let error = match connect(url, config.command_timeout).await {
         Ok(stream) => return Ok(stream.peer_expiry()),
-        Err(error) if error.kind() != ErrorKind::TimedOut => return Err(Silence::down(error.to_string())),
-        Err(_) => {}
-    }
+        Err(error) => error,
+    };
 
-    // A connection without TLS tells a silent host from a handshake that nothing answers.
+    // A connection without TLS tells a closed port or a silent host from a handshake that fails.
     let plain = Url { scheme: url.scheme.trim_end_matches('s').to_owned(), address: url.address.clone() };
-    if url.is_tls() && connect(&plain, PLAIN_DIAL_TIMEOUT).await.is_ok() {
-        return Err(Silence::unresponsive());
-    }
-    Err(Silence::down("no connection within --command-timeout".to_owned()))
+    let accepts = url.is_tls() && connect(&plain, PLAIN_DIAL_TIMEOUT).await.is_ok();
+    Err(match (accepts, error.kind()) {
+        (true, ErrorKind::TimedOut) => Silence::unresponsive(),
+        (true, _) => Silence::refused(error.to_string()),
+        (false, ErrorKind::TimedOut) => Silence::down("no connection within --command-timeout".to_owned()),
+        (false, _) => Silence::down(error.to_string()),
+    })
 }
 
 async fn ask_api(config: &Config) -> Result<Answer, Failure> {

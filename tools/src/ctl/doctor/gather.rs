@@ -86,7 +86,7 @@ async fn attempt(config: Config, member: Option<u64>) -> Result<Attempt, Failure
         }
         Ok(reports) => Ok(reports),
         Err(AskError::Login(failure)) if member.is_none() => return Err(failure),
-        Err(AskError::Login(failure)) => Err(Silence::down(failure.text)),
+        Err(AskError::Login(failure)) => Err(Silence::refused(failure.text)),
         Err(AskError::Silent(silence)) => Err(silence),
     };
     Ok(Attempt { config, member, outcome })

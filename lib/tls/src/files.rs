@@ -190,4 +190,13 @@ mod tests {
         let bundle = format!("{}{CA}\u{feff}{CA}{indented}{trusted}", CA.trim_end());
         assert_eq!(plain_certificates(bundle.as_bytes()).count(), 4);
     }
+
+    #[test]
+    fn a_ca_whose_first_line_is_commented_out_is_not_trusted() {
+        const CA: &str = include_str!("../tests/keys/p521/ca.crt");
+        for mark in ["#", "# ", "  // ", ";"] {
+            let bundle = format!("{mark}{CA}{CA}{mark}{CA}");
+            assert_eq!(pem::blocks(bundle.as_bytes()).unwrap().len(), 1, "{mark}");
+        }
+    }
 }

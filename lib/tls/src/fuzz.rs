@@ -38,6 +38,10 @@ fn a_damaged_block_does_not_affect_its_neighbours() {
         let label = rng.pick(&["CERTIFICATE", "X509 CRL", "EC PRIVATE KEY", ""]);
         let mut changed = as_pem(label, &rng.bytes(len)).into_bytes();
         trilith_testkit::mutate(&mut changed, MUTATION_BYTES, rng);
+        // A comment that the mutation has begun would comment the last block out.
+        if String::from_utf8_lossy(&changed).rsplit(['\r', '\n']).next().is_some_and(pem::is_comment) {
+            changed.push(b'\n');
+        }
         let file = [as_pem("FIRST", &first).as_bytes(), &changed, as_pem("LAST", &last).as_bytes()].concat();
 
         let (blocks, damage) = pem::intact_blocks(&file);

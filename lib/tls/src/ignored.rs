@@ -62,8 +62,6 @@ impl Usage {
     /// Lists the ignored parts of a file with their lines. None if there are none.
     pub(crate) fn describe_ignored(&self, file: &[u8]) -> Option<String> {
         let mut found = Vec::new();
-        // Whether the next block begins on a line of comment.
-        let mut is_commented_out = false;
         for part in pem::parts(file) {
             let line = part.line;
             match part.content {
@@ -71,10 +69,8 @@ impl Usage {
                 Content::Block(block) if self.used.contains(&block.der) || block.label == "EC PARAMETERS" => {
                 }
                 Content::Block(block) => found.push(format!("line {line}: {}", unused_block(&block.label))),
-                Content::Damaged(_) if is_commented_out => {}
                 Content::Damaged(error) => found.push(format!("line {line}: {error}")),
                 Content::Text(text) => {
-                    is_commented_out = text.rsplit('\n').next().is_some_and(is_comment);
                     if let Some((offset, reason)) = find_data(&text, Encoding::of(file)) {
                         found.push(format!("line {}: {reason}", line + offset));
                     }
@@ -149,11 +145,7 @@ fn is_rest_of_block(line: &str) -> bool {
             && word.contains(char::is_lowercase)
             && word.contains(char::is_uppercase)
     };
-    !is_comment(line) && (line.contains(pem::END) || line.split_whitespace().any(is_body))
-}
-
-fn is_comment(line: &str) -> bool {
-    line.trim_start_matches('\u{feff}').trim_start().starts_with('#')
+    !pem::is_comment(line) && (line.contains(pem::END) || line.split_whitespace().any(is_body))
 }
 
 #[cfg(test)]

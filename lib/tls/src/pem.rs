@@ -76,7 +76,7 @@ pub(crate) fn parts(file: &[u8]) -> Vec<Part> {
     };
 
     let text = Encoding::of(file).decode(file);
-    let mut pieces = text.split(BEGIN);
+    let mut pieces = split_at_blocks(&text).into_iter();
     let before = pieces.next().unwrap_or_default();
     push(Content::Text(before.to_owned()), before);
     for piece in pieces {
@@ -89,6 +89,30 @@ pub(crate) fn parts(file: &[u8]) -> Vec<Part> {
         push(Content::Text(after.to_owned()), after);
     }
     parts
+}
+
+/// Splits a text at each BEGIN that is not commented out. Operators disable a CA that way, since etcd and OpenSSL
+/// look for BEGIN only at the start of a line.
+fn split_at_blocks(text: &str) -> Vec<&str> {
+    let mut pieces = Vec::new();
+    let mut piece_start = 0;
+    let mut line_start = 0;
+    for line in text.split_inclusive(['\r', '\n']) {
+        if !is_comment(line) {
+            for (at, _) in line.match_indices(BEGIN) {
+                pieces.push(&text[piece_start..line_start + at]);
+                piece_start = line_start + at + BEGIN.len();
+            }
+        }
+        line_start += line.len();
+    }
+    pieces.push(&text[piece_start..]);
+    pieces
+}
+
+pub(crate) fn is_comment(line: &str) -> bool {
+    let line = line.trim_start_matches('\u{feff}').trim_start();
+    ["#", "//", ";"].iter().any(|mark| line.starts_with(mark))
 }
 
 /// Parses a block. `text` begins with the label; anything after the block is ignored.

@@ -109,8 +109,18 @@ check_aliases() {
         --resource secrets,services,statefulsets,poddisruptionbudgets,pods
     kubectl --namespace default create rolebinding deployer --role deployer --user deployer
     eventually kubectl --namespace default --as deployer get pods
+
+    # `helm create trilith` defines this helper, and a parent's definition wins.
+    mkdir -p shop/templates
+    echo '{{ define "trilith.name" }}trilith{{ end }}' >shop/templates/_helpers.tpl
     "${shop[@]}"
     refused 'would replace the cluster shop' "${shop[@]}" --set store.nameOverride=other
+
+    # After `kubectl rollout undo`, there may be more members than the pod template lists.
+    kubectl --namespace default scale statefulset shop --replicas 5
+    refused 'removing members needs a quorum' "${shop[@]}"
+    kubectl --namespace default delete statefulset shop
+    "${shop[@]}"
 
     # Earlier charts wrote no such annotation.
     kubectl --namespace default annotate statefulset shop trilith/chart-

@@ -7,12 +7,12 @@ Helm does not manage the update strategy, so these patches outlast upgrades and 
 them: server-side apply cannot remove the default `rollingUpdate`, which the strategy OnDelete forbids.
 */}}
 {{- define "trilith.pauseRollouts" -}}
-{{ include "trilith.kubectl" . }} patch statefulset {{ include "trilith.name" . }} --patch '
+{{ include "trilith.kubectl" . }} patch statefulset {{ include "trilith.clusterName" . }} --patch '
   {{- dict "spec" (dict "updateStrategy" (dict "type" "OnDelete" "rollingUpdate" nil)) | toJson }}'
 {{- end }}
 
 {{- define "trilith.resumeRollouts" -}}
-{{ include "trilith.kubectl" . }} patch statefulset {{ include "trilith.name" . }} --patch '
+{{ include "trilith.kubectl" . }} patch statefulset {{ include "trilith.clusterName" . }} --patch '
   {{- dict "spec" (dict "updateStrategy" nil) | toJson }}'
 {{- end }}
 
@@ -45,7 +45,7 @@ Wait for them, or repair them. If they need the new values to start, pause rollo
 
     {{ include "trilith.pauseRollouts" .root }}
 
-The notes of that upgrade say how to go on.
+Do not give that upgrade --force-replace or --force, which end the pause. Its notes say how to go on.
 {{- end }}
 {{- end }}
 

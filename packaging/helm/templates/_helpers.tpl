@@ -1,5 +1,5 @@
 {{- /* The name of the StatefulSet. All other names begin with it. */}}
-{{- define "trilith.name" }}
+{{- define "trilith.clusterName" }}
   {{- if .Values.fullnameOverride }}{{ .Values.fullnameOverride }}
   {{- else if .Values.nameOverride }}{{ .Release.Name }}-{{ .Values.nameOverride }}
   {{- else }}{{ .Release.Name }}
@@ -28,17 +28,17 @@ metadata:
 
 {{- define "trilith.scheme" }}{{ ternary "https" "http" .Values.tls.enabled }}{{ end }}
 {{- define "trilith.serverSecret" }}
-  {{- .Values.tls.serverSecret | default (print (include "trilith.name" .) "-server-tls") }}
+  {{- .Values.tls.serverSecret | default (print (include "trilith.clusterName" .) "-server-tls") }}
 {{- end }}
 {{- define "trilith.peerSecret" }}
-  {{- .Values.tls.peerSecret | default (print (include "trilith.name" .) "-peer-tls") }}
+  {{- .Values.tls.peerSecret | default (print (include "trilith.clusterName" .) "-peer-tls") }}
 {{- end }}
 
 {{- /* An issuer may sign clients' certificates too, so its signature alone must not admit a peer. */}}
 {{- define "trilith.peerCommonName" }}
   {{- if .Values.tls.peerCommonName }}{{ .Values.tls.peerCommonName }}
   {{- else if .Values.tls.certManager.issuerRef }}
-    {{- print "peer." (include "trilith.name" .) "." .Release.Namespace | trunc 64 }}
+    {{- print "peer." (include "trilith.clusterName" .) "." .Release.Namespace | trunc 64 }}
   {{- end }}
 {{- end }}
 
@@ -46,7 +46,7 @@ metadata:
 {{- define "trilith.password" }}
   {{- with .Values.auth }}
     {{- if or .rootPassword .existingSecret }}
-      {{- $secret := .existingSecret | default (print (include "trilith.name" $) "-root") }}
+      {{- $secret := .existingSecret | default (print (include "trilith.clusterName" $) "-root") }}
       {{- dict "secretKeyRef" (dict "name" $secret "key" .secretKey) | toJson }}
     {{- end }}
   {{- end }}
@@ -54,7 +54,7 @@ metadata:
 
 {{- /* The client URLs of the members from `first` to below `end`, as part of a quoted string. Takes `root`. */}}
 {{- define "trilith.endpoints" }}
-  {{- $name := include "trilith.name" .root }}
+  {{- $name := include "trilith.clusterName" .root }}
   {{- range $index, $n := untilStep (int .first) (int .end) 1 }}
     {{- if $index }}{{ ",\\\n" }}{{ end }}{{ include "trilith.scheme" $.root }}://{{ $name }}-{{ $n }}.$(DOMAIN):2379
   {{- end }}
@@ -71,7 +71,7 @@ metadata:
 - --initial-advertise-peer-urls={{ $scheme }}://$(POD).$(DOMAIN):2380
 - "--initial-cluster=
   {{- range $n := until (int .Values.members) }}
-    {{- $pod := print (include "trilith.name" $) "-" $n }}
+    {{- $pod := print (include "trilith.clusterName" $) "-" $n }}
     {{- if $n }}{{ ",\\\n  " }}{{ end }}{{ $pod }}={{ $scheme }}://{{ $pod }}.$(DOMAIN):2380
   {{- end }}"
 {{- if .Values.tls.enabled }}
@@ -109,7 +109,7 @@ env:
   - name: NAMESPACE
     valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
   - name: DOMAIN
-    value: {{ include "trilith.name" . }}.$(NAMESPACE).svc
+    value: {{ include "trilith.clusterName" . }}.$(NAMESPACE).svc
 {{- end }}
 
 {{- /* What a member and its restore share. It continues `env`, and the caller may continue `volumeMounts`. */}}

@@ -1,6 +1,6 @@
 {{- /* The `spec` of the members' pods. Any change of it restarts them. */}}
 {{- define "trilith.memberSpec" }}
-{{- $name := include "trilith.name" . }}
+{{- $name := include "trilith.clusterName" . }}
 {{- $scheme := include "trilith.scheme" . }}
 {{- $selector := printf "{matchLabels: {app: %s}}" $name }}
 {{- $endpoints := include "trilith.endpoints" (dict "root" . "first" 0 "end" .Values.members) }}

@@ -14,8 +14,12 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
   orphaned   whether the pods have no StatefulSet, as after `kubectl delete --cascade=orphan`
 */}}
 {{- define "trilith.running" }}
-  {{- $name := include "trilith.name" . }}
+  {{- $name := include "trilith.clusterName" . }}
   {{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+  {{- /* A parent chart may have a StatefulSet of its own with this name. */}}
+  {{- if and $statefulSet (not (include "trilith.isMember" $statefulSet.spec.template)) }}
+    {{- $statefulSet = dict }}
+  {{- end }}
 
   {{- $templates := list }}
   {{- if $statefulSet }}
@@ -35,6 +39,8 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
     {{- range (include "trilith.memberContainer" . | fromJson).command }}
       {{- if hasPrefix "--initial-cluster=" . }}{{ $members = splitList "," . | len }}{{ end }}
     {{- end }}
+    {{- /* `kubectl rollout undo` brings an earlier template back, but keeps the pods and their members. */}}
+    {{- $members = max $members (dig "spec" "replicas" 0 $statefulSet) | int }}
     {{- $running = dict "members" $members "template" $template "orphaned" (not $statefulSet) }}
     {{- $_ := set $running "paused" (and $statefulSet (eq $statefulSet.spec.updateStrategy.type "OnDelete")) }}
 
@@ -104,7 +110,7 @@ the checksum stands for most fields. `kubectl set image` and `kubectl edit` leav
   {{- $claims := list }}
   {{- range $n := untilStep (int .first) (int .end) 1 }}
     {{- range list "data" "log" }}
-      {{- $claim := printf "%s-%s-%d" . (include "trilith.name" $.root) $n }}
+      {{- $claim := printf "%s-%s-%d" . (include "trilith.clusterName" $.root) $n }}
       {{- if lookup "v1" "PersistentVolumeClaim" $.root.Release.Namespace $claim }}
         {{- $claims = append $claims $claim }}
       {{- end }}
@@ -115,14 +121,14 @@ the checksum stands for most fields. `kubectl set image` and `kubectl edit` leav
 
 {{- /*
 The name of the StatefulSet that this chart has in the release, if that is known. A parent may use the chart under
-several aliases, so a subchart knows only a StatefulSet that has its alias in an annotation.
+several aliases, so a subchart knows only a StatefulSet that has its path's hash in an annotation.
 */}}
 {{- define "trilith.formerName" }}
   {{- $isSubchart := contains "/charts/" .Template.BasePath }}
   {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
     {{- $annotations := .metadata.annotations | default dict }}
     {{- $inRelease := eq (get $annotations "meta.helm.sh/release-name") $.Release.Name }}
-    {{- $isOwn := or (not $isSubchart) (eq (get $annotations "trilith/chart") $.Chart.Name) }}
+    {{- $isOwn := or (not $isSubchart) (eq (get $annotations "trilith/chart") (sha256sum $.Template.BasePath)) }}
     {{- if and $inRelease $isOwn (include "trilith.isMember" .spec.template) }}{{ .metadata.name }}{{ end }}
   {{- end }}
 {{- end }}

@@ -1,5 +1,5 @@
 {{- /* Refuses values that contradict each other. Renders nothing. */}}
-{{- $name := include "trilith.name" . }}
+{{- $name := include "trilith.clusterName" . }}
 {{- $tls := .Values.tls }}
 {{- $restore := .Values.restore }}
 {{- $members := int .Values.members }}

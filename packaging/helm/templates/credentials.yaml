@@ -1,4 +1,4 @@
-{{- $name := include "trilith.name" . }}
+{{- $name := include "trilith.clusterName" . }}
 {{- with .Values.auth.rootPassword }}
 apiVersion: v1
 kind: Secret

@@ -1,5 +1,5 @@
 {{- /* Jobs that run etcdctl. Each may be repeated. */}}
-{{- $name := include "trilith.name" . }}
+{{- $name := include "trilith.clusterName" . }}
 {{- $members := int .Values.members }}
 {{- $running := include "trilith.running" . | fromJson }}
 {{- $jobs := dict }}

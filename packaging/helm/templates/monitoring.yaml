@@ -1,4 +1,4 @@
-{{- $name := include "trilith.name" . }}
+{{- $name := include "trilith.clusterName" . }}
 {{- with .Values.monitoring }}
 {{- if .podMonitor }}
 ---

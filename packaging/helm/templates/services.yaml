@@ -1,4 +1,4 @@
-{{- $name := include "trilith.name" . }}
+{{- $name := include "trilith.clusterName" . }}
 {{- /* With --reuse-values, a release of an earlier chart lacks even the default. */}}
 {{- $service := .Values.service | default dict }}
 apiVersion: v1

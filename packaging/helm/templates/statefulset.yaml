@@ -1,6 +1,6 @@
-{{- $name := include "trilith.name" . }}
-{{- /* It tells the next upgrade under which alias a parent has installed this StatefulSet. */}}
-{{- $annotations := dict "trilith/chart" .Chart.Name }}
+{{- $name := include "trilith.clusterName" . }}
+{{- /* It tells the next upgrade which of a parent's subcharts has installed this StatefulSet. */}}
+{{- $annotations := dict "trilith/chart" (sha256sum .Template.BasePath) }}
 {{- /* It tells the next upgrade whether it restarts the members. It follows the template into pods and revisions. */}}
 {{- $checksum := dict "trilith/pod-checksum" (include "trilith.podChecksum" .) }}
 apiVersion: apps/v1

@@ -1,5 +1,5 @@
 {{- /* Refuses an upgrade that would harm the running cluster. Renders nothing. */}}
-{{- $name := include "trilith.name" . }}
+{{- $name := include "trilith.clusterName" . }}
 {{- $members := int .Values.members }}
 {{- $restores := or .Values.restore.url .Values.restore.snapshot }}
 {{- $running := include "trilith.running" . | fromJson }}

@@ -68,9 +68,13 @@ fn advice_without_majority(cluster: &Cluster<'_>) -> Vec<String> {
 
     // No report can show that a member is lost, so the advice names those that the operator must check.
     let compared = names(cluster.members.iter().map(|member| &member.name));
+    // A survivor's list may be as outdated as its log.
     let others = match cluster.list {
         [] => "Any other member".to_owned(),
-        _ => format!("Each of {}", names(cluster.silent.iter().map(|silent| &silent.name))),
+        _ => format!(
+            "Each of {}, and any member added since,",
+            names(cluster.silent.iter().map(|silent| &silent.name))
+        ),
     };
     advice.extend([
         format!("Only {compared} could be compared. {others} may have later writes, and so may a continuous backup."),
@@ -99,7 +103,8 @@ fn describe(cluster: &Cluster<'_>, survivor: &Member<'_>) -> String {
 /// Of the members that have answered, the one that would keep the most writes in a cluster of its own. None if they
 /// cannot be compared, or if another member may be running.
 fn best_survivor<'a>(cluster: &'a Cluster<'a>) -> Option<&'a Member<'a>> {
-    if has_sign_of_other_member(cluster) {
+    // The end of a stalled member's log may be only in its memory, and the restart would lose it.
+    if has_sign_of_other_member(cluster) || cluster.members.iter().any(Member::is_stalled) {
         return None;
     }
 

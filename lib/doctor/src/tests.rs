@@ -201,7 +201,11 @@ fn the_survivor_has_the_latest_log() {
     sole.truncate(1);
     set_connected(&mut sole[0], 2, false);
     assert_eq!(chosen_survivor(&sole).as_deref(), Some("m1"));
-    assert_found(&diagnose(&sole).findings, "critical quorum", "Each of m2, m3, 4, 5 may have later writes");
+    assert_found(
+        &diagnose(&sole).findings,
+        "critical quorum",
+        "Each of m2, m3, 4, 5, and any member added since",
+    );
     status(&mut sole[0]).is_learner = true;
     assert_eq!(chosen_survivor(&sole), None, "etcd cannot continue as a learner");
 }
@@ -220,6 +224,10 @@ fn no_survivor_is_named_without_evidence() {
         reports[1] = other;
         assert_eq!(chosen_survivor(&reports), None);
     }
+
+    let mut unwritten = survivors(healthy_trilith());
+    unwritten[0].stall = "its log hangs".to_owned();
+    assert_eq!(chosen_survivor(&unwritten), None);
 
     let mut apart = survivors(healthy_trilith());
     set_connected(&mut apart[0], 2, false);
@@ -269,6 +277,9 @@ fn no_restart_is_advised_while_the_quorum_needs_every_member() {
     status(&mut reports[0]).db_size_quota = 2000;
     assert!(diagnose(&reports).findings[0].fix[0].starts_with("# Restart"));
     assert!(diagnose(&reports[..2]).findings[1].fix[0].starts_with("# Stop no healthy"));
+    set_connected(&mut reports[0], 2, false);
+    assert!(diagnose(&reports).findings[1].fix[0].starts_with("# Stop no healthy"));
+    set_connected(&mut reports[0], 2, true);
     reports[2].stall = "its log hangs".to_owned();
     assert!(diagnose(&reports).findings[0].fix[0].starts_with("# Stop no healthy"));
 }

@@ -36,9 +36,10 @@ impl Votes {
     }
 }
 
-/// Whether a voter is not known to be sound, and the quorum needs all that are.
+/// Whether the quorum may need every sound voter, because another one is not known to be sound or connected.
 pub(crate) fn has_no_margin(cluster: &Cluster<'_>) -> bool {
     let voters = cluster.members.iter().filter(|member| !member.status.is_learner);
     let sound = voters.filter(|voter| voter.refusal().is_none() && !voter.is_stalled()).count();
-    Votes::of(cluster).is_some_and(|votes| sound < votes.all && sound <= votes.quorum())
+    let lacks_voters = Votes::of(cluster).is_none_or(|votes| sound < votes.all && sound <= votes.quorum());
+    lacks_voters || !cluster.broken_links().is_empty()
 }

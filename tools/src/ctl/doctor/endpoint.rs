@@ -47,7 +47,6 @@ impl Silence {
         Silence { absence: Absence::Down, error }
     }
 
-    /// Whatever has accepted the connection may be a member, so it never counts as down.
     pub(super) fn refused(error: String) -> Silence {
         Silence { absence: Absence::Refused, error }
     }
@@ -107,7 +106,8 @@ pub(super) async fn ask(config: &Config) -> Result<Vec<Report>, AskError> {
             Err(RequestError::Refused { code, text, .. }) if code == StatusCode::SERVICE_UNAVAILABLE => {
                 Silence { absence: Absence::Unresponsive, error: text }
             }
-            _ => Silence::refused(report.failure),
+            // Whatever has accepted the connection may be a member, or a proxy in front of one that has exited.
+            _ => Silence { absence: Absence::Unresponsive, error: report.failure },
         }));
     };
     let unix_seconds = unix_time().as_secs() as i64;
@@ -141,7 +141,8 @@ async fn dial(config: &Config, url: &Url) -> Result<Option<i64>, Silence> {
     let accepts = url.is_tls() && connect(&plain, PLAIN_DIAL_TIMEOUT).await.is_ok();
     Err(match (accepts, error.kind()) {
         (true, ErrorKind::TimedOut) => Silence::unresponsive(),
-        (true, _) => Silence::refused(error.to_string()),
+        (true, ErrorKind::InvalidData) => Silence::refused(error.to_string()),
+        (true, _) => Silence { absence: Absence::Unresponsive, error: error.to_string() },
         (false, ErrorKind::TimedOut) => Silence::down("no connection within --command-timeout".to_owned()),
         (false, _) => Silence::down(error.to_string()),
     })

@@ -87,7 +87,7 @@ fn stored_bytes_max(keys: u64, bytes: u64) -> u64 {
 
 /// What is known about the cause if no command is sure to help, and what follows from it.
 fn advice_without_command(cluster: &Cluster<'_>, usage: Option<&Usage>) -> [&'static str; 2] {
-    // There is no command, because etcd shows no free disk space. Before 3.7, it ends if a defragmentation lacks some.
+    // There is no command, because etcd shows no free disk space. 3.4 and 3.5 crash if they run out of it.
     if all_fit(cluster, bytes_in_use) {
         return [
             "Free pages take the space. Defragment the members of etcd, one at a time.",

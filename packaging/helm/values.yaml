@@ -36,7 +36,7 @@ tls:
   serverSecret: ""
   peerSecret: ""
   # The common name that peers must have. Set it if their CA signs anything else. cert-manager gets a default.
-  # With cert-manager, never change it after the installation: running members would refuse the new certificate.
+  # With cert-manager, a change takes three upgrades, which docs/helm.md describes.
   peerCommonName: ""
   certManager:
     # Lets cert-manager fill both secrets, for example {kind: ClusterIssuer, name: internal-ca}.

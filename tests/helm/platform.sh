@@ -32,7 +32,8 @@ issue() {
     mapfile -t spec < <(jq -r '.spec | .secretName, if .commonName then "/CN=" + .commonName else "/" end,
         (.dnsNames, [.usages[] | select(endswith("auth")) | sub(" a"; "A")] | join(","))' attempt.log)
     certificate "${spec[@]}"
-    kubectl create secret generic "${spec[0]}" --from-file={ca.crt,tls.crt="${spec[0]}.crt",tls.key="${spec[0]}.key"}
+    kubectl create secret generic "${spec[0]}" --from-file={ca.crt,tls.crt="${spec[0]}.crt",tls.key="${spec[0]}.key"} \
+        --dry-run=client --output=json | kubectl apply --filename -
 }
 
 # in_pod NAME COMMAND...: runs a command in the container of a member, as `kubectl exec` does.
@@ -119,7 +120,23 @@ END
     python3 -B "$REPOSITORY/tests/helm/kubelet.py" >kubelet.log 2>&1 &
 }
 
+# The post-renderer `mirror` takes all images from another registry.
+install_post_renderer() {
+    local plugin=.local/share/helm/plugins/mirror
+    mkdir -p $plugin
+    cat >$plugin/plugin.yaml <<END
+apiVersion: v1
+type: postrenderer/v1
+name: mirror
+version: 1.0.0
+runtime: subprocess
+runtimeConfig:
+  platformCommand: [{command: sed, args: ["s|localhost/trilith|localhost/mirror/trilith|"]}]
+END
+}
+
 start_platform() {
+    install_post_renderer
     ip link set lo up
     key_pair ca /CN=ca -addext keyUsage=keyCertSign
     create_image

@@ -173,9 +173,24 @@ resize() {
     helm rollback db 1
     refused 'these claims exist: data-db-3' upgrade --set members=5
     refused 'would replace the cluster db' upgrade --set nameOverride=other
+    refused 'set tls.peerCommonName=peer.db.test.' upgrade --set tls.peerCommonName=new
     refused 'never overwritten' upgrade --set restore.url=s3://bucket/db
     refused 'at least one must stay' at 0 member retire https://db-{0,1,2}.db.test.svc:2380
     ok "three members become five, and three again"
+}
+
+# rename_peers OLD NEW: follows the manual.
+rename_peers() {
+    upgrade --set-json "extraArgs=[\"--peer-cert-allowed-cn=$1,$2\"]"
+    settles 3 first
+    upgrade --set "tls.peerCommonName=$2"
+    issue db-peer
+    # Unlike a real kubelet, the stand-in passes a changed secret only to new pods.
+    kubectl rollout restart statefulset/db
+    settles 3 first
+    upgrade --set-json 'extraArgs=[]'
+    settles 3 first
+    ok "the peers' common name changes in three upgrades"
 }
 
 is_backed_up() { etcdutl backup verify s3://bucket/db --identity identity --to-revision "$1"; }
@@ -285,6 +300,7 @@ check_subchart
 check_aliases
 first_start
 resize
+[ "$EXTENT" = short ] || rename_peers peer.db.test renamed
 restore_backup
 lose_volumes
 restart_restored

@@ -96,6 +96,28 @@ def changed_by_kubectl(operator: Operator) -> None:
     require(release.ready_pods() == ready, "a new StatefulSet has restarted its pods")
 
 
+def post_rendered(operator: Operator) -> None:
+    """A post-renderer changes the image in each upgrade, so that is no reason for a restart. An edit by kubectl is."""
+    release = operator.release
+    operator.install(Values())
+    require(release.upgrade("--post-renderer=mirror").succeeded, "the post-renderer has failed")
+    release.kubectl("set", "resources", f"statefulset/{release.name}", "--limits=memory=2Gi")
+    release.settle()
+    operator.lose_node(0)
+    refusal = release.upgrade("--post-renderer=mirror", "--dry-run=server")
+    require(MEMBER_DOWN in refusal.output, "an upgrade undoes `kubectl set resources` while a member is down")
+
+    operator.return_nodes()
+    wait_until("all pods are ready", release.is_rolled_out)
+    require(release.upgrade("--post-renderer=mirror", "--force-conflicts").succeeded, "the edit cannot be undone")
+    release.settle()
+    operator.lose_node(0)
+    ready = release.ready_pods()
+    require(release.upgrade("--post-renderer=mirror").succeeded, "an upgrade that changes no pod is refused")
+    release.settle()
+    require(release.ready_pods() == ready, "the same post-renderer has restarted pods")
+
+
 def grow_during_restart(operator: Operator) -> None:
     operator.install(Values())
     operator.upgrade(Values(members=1))
@@ -121,6 +143,7 @@ KNOWN_SEQUENCES = [
     Sequence("never-ready", never_ready, has_password=True),
     Sequence("reinstall-with-fewer", reinstall_with_fewer),
     Sequence("changed-by-kubectl", changed_by_kubectl),
+    Sequence("post-rendered", post_rendered),
 ]
 # The short run leaves these out.
 FURTHER_SEQUENCES = [

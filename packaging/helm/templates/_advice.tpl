@@ -27,6 +27,12 @@ If the keys are there and the members of these claims are not, delete the claims
 and upgrade again. Otherwise keep them, and see "Change the number of members" in docs/helm.md.
 {{- end }}
 
+{{- /* Takes the `new` common name, and the list of those that are `allowed`. */}}
+{{- define "trilith.advice.peerName" -}}
+the running members would refuse peers with the common name {{ .new }}; set tls.peerCommonName={{ first .allowed }}.
+To change the name, see "TLS and the password" in docs/helm.md.
+{{- end }}
+
 {{- /* Takes the present number of members. */}}
 {{- define "trilith.advice.noQuorum" -}}
 no pod is ready, and removing members needs a quorum. Keep all members and claims, and restore the quorum first.
@@ -39,7 +45,7 @@ If most volumes are lost, see "A lost majority" in docs/helm.md.
 this upgrade would stop another member while these pods are not ready: {{ join " " .running.blockers }}.
 {{- if .running.orphaned }}
 Their StatefulSet is missing. Create it again first: upgrade with the chart and the values that the ready pods have.
-The values in `storage` may differ.
+Only the sizes and classes in `storage` may differ.
 {{- else }}
 Wait for them, or repair them. If they need the new values to start, pause rollouts, and upgrade again:
 

@@ -11,6 +11,7 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
   serves     whether any pod is ready, which needs a quorum
   restarts   whether this upgrade changes the pod template, or else any ready pod
   paused     whether an operator has stopped rollouts, with the strategy OnDelete
+  peerNames  for each ready pod that restricts its peers' common names, the list of those that it allows
   orphaned   whether the pods have no StatefulSet, as after `kubectl delete --cascade=orphan`
 */}}
 {{- define "trilith.running" }}
@@ -46,11 +47,16 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
 
     {{- range $templates }}
       {{- $matters := or $statefulSet (include "trilith.isReady" .) }}
-      {{- if and $matters (include "trilith.differs" (dict "root" $ "template" .)) }}
+      {{- $checksum := dig "metadata" "annotations" "trilith/pod-checksum" "" . }}
+      {{- if and $matters (ne $checksum (include "trilith.podChecksum" $)) }}
         {{- $_ := set $running "restarts" true }}
       {{- end }}
     {{- end }}
+    {{- if and $statefulSet (include "trilith.revertsKubectl" (dict "root" $ "statefulSet" $statefulSet)) }}
+      {{- $_ := set $running "restarts" true }}
+    {{- end }}
 
+    {{- $peerNames := list }}
     {{- $down := list }}
     {{- $started := list }}
     {{- range $n := until $members }}
@@ -59,11 +65,15 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
       {{- if include "trilith.isReady" $pod }}
         {{- $_ := set $running "blockers" $down }}
         {{- $_ := set $running "serves" true }}
+        {{- with include "trilith.allowedPeerNames" $pod }}
+          {{- $peerNames = splitList "," . | append $peerNames }}
+        {{- end }}
       {{- else if lt $n (int $.Values.members) }}
         {{- $down = append $down $podName }}
         {{- if eq (dig "status" "phase" "" $pod) "Running" }}{{ $started = append $started $podName }}{{ end }}
       {{- end }}
     {{- end }}
+    {{- $_ := set $running "peerNames" $peerNames }}
     {{- $_ := set $running "down" $down }}
     {{- $_ := set $running "started" $started }}
   {{- end }}
@@ -85,15 +95,29 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
 {{- end }}
 
 {{- /*
-Whether a pod or a pod `template` differs from what the chart renders now. Takes `root`. Kubernetes adds defaults, so
-the checksum stands for most fields. `kubectl set image` and `kubectl edit` leave it as it is.
+Whether this upgrade undoes an edit of the members' container by kubectl, which leaves the checksum as it is. Takes
+`root` and `statefulSet`. A difference alone proves nothing: a post-renderer or a webhook makes the same one again.
 */}}
-{{- define "trilith.differs" }}
-  {{- $checksum := dig "metadata" "annotations" "trilith/pod-checksum" "" .template }}
-  {{- $live := include "trilith.memberContainer" .template | fromJson }}
+{{- define "trilith.revertsKubectl" }}
+  {{- $live := include "trilith.memberContainer" .statefulSet.spec.template | fromJson }}
   {{- $wanted := include "trilith.memberSpec" .root | fromYaml | include "trilith.memberContainer" | fromJson }}
-  {{- $runsSame := deepEqual (pick $live "image" "command") (pick $wanted "image" "command") }}
-  {{- if or (ne $checksum (include "trilith.podChecksum" .root)) (not $runsSame) }}true{{ end }}
+  {{- range .statefulSet.metadata.managedFields }}
+    {{- if hasPrefix "kubectl" .manager }}
+      {{- $edited := dig "f:spec" "f:template" "f:spec" "f:containers" `k:{"name":"etcd"}` dict .fieldsV1 }}
+      {{- range list "image" "command" "resources" }}
+        {{- if and (hasKey $edited (print "f:" .)) (not (deepEqual (get $live .) (get $wanted .))) }}true{{ end }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- /* The value of --peer-cert-allowed-cn in a pod. Of several, the last counts. */}}
+{{- define "trilith.allowedPeerNames" }}
+  {{- $names := "" }}
+  {{- range (include "trilith.memberContainer" . | fromJson).command }}
+    {{- if hasPrefix "--peer-cert-allowed-cn=" . }}{{ $names = trimPrefix "--peer-cert-allowed-cn=" . }}{{ end }}
+  {{- end }}
+  {{- $names }}
 {{- end }}
 
 {{- /* Takes a pod, which may be missing. One that is being deleted can still report that it is ready. */}}

@@ -21,6 +21,15 @@
   {{- if ne .Values.tls.enabled (has "--peer-client-cert-auth" $command) }}
     {{- fail "tls.enabled cannot change, because the cluster stores its peer URLs; restore into a new release" }}
   {{- end }}
+  {{- /* cert-manager would give all pods the new certificate at once, before any of them has the new flag. */}}
+  {{- if .Values.tls.certManager.issuerRef }}
+    {{- $peerName := include "trilith.peerCommonName" . }}
+    {{- range $running.peerNames }}
+      {{- if not (has $peerName .) }}
+        {{- fail (include "trilith.advice.peerName" (dict "new" $peerName "allowed" .)) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
   {{- if and $restores (not $restoredBefore) }}
     {{- fail "a running cluster is never overwritten; restore into a new release" }}
   {{- end }}

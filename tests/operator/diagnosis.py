@@ -1,4 +1,4 @@
-"""Runs `etcdctl doctor` at one member, and checks that it overlooks no voter that serves no reads."""
+"""Runs `etcdctl doctor` at one member, and checks that it overlooks no voter that fails reads or writes."""
 
 import json
 
@@ -6,7 +6,7 @@ from cluster import Cluster
 from host import Host, encode
 from oracle import Violation
 
-# The findings that explain why a member serves no reads. Others, such as `versions`, prove nothing.
+# The findings that explain why a member does not serve. Others, such as `versions`, prove nothing.
 EXPLANATIONS = {"quorum", "cut-off", "not-serving", "member-down", "endpoint", "incomplete", "stall", "corruption"}
 EXIT_CODES = {"none": 0, "warning": 7, "critical": 8}
 # A member may serve just while it is examined, so only a repeated contradiction counts.
@@ -23,14 +23,20 @@ def check(cluster: Cluster, step: int) -> None:
         overlooked = before & not_serving(cluster, endpoint)
         if not overlooked:
             return
-    raise Violation(f"doctor at {endpoint.name} does not notice that {', '.join(sorted(overlooked))} serve no reads")
+    raise Violation(f"doctor at {endpoint.name} does not notice that {', '.join(sorted(overlooked))} do not serve")
 
 
 def not_serving(cluster: Cluster, endpoint: Host) -> set[str]:
-    """The names of the endpoint and of its cluster's voters, as far as they fail a linearizable read."""
+    """The names of the endpoint and of its cluster's voters, as far as they fail a read or a logged request."""
     voter_urls = {url for member in endpoint.members() if not member.get("isLearner") for url in member["peerURLs"]}
     hosts = [host for host in cluster.hosts if host is endpoint or host.peer_url in voter_urls]
-    return {host.name for host in hosts if host.call("kv/range", {"key": encode("none")}) is None}
+    return {host.name for host in hosts if not serves(host)}
+
+
+def serves(host: Host) -> bool:
+    # The list of alarms goes through the log like a write, but changes nothing that the oracle tracks.
+    has_read = host.call("kv/range", {"key": encode("none")}) is not None
+    return has_read and host.call("maintenance/alarm", {}) is not None
 
 
 def examine(cluster: Cluster, endpoint: Host) -> set[str]:

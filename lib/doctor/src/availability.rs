@@ -15,6 +15,7 @@ const CHECK_NETWORK: &str =
     "Let each member reach the peer URLs of all others, and trust their certificates.";
 const READ_LOG: &str =
     "Read its log. After its start, a member takes no clients until it has a quorum and has caught up.";
+const CHECK_ON_HOST: &str = "No voter shows whether it is connected to this member. Check on its host whether it runs, and read its log.";
 
 pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Problem> {
     let mut problems =
@@ -24,7 +25,7 @@ pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Problem> {
         Some(no_quorum) => problems.insert(0, Some(no_quorum)),
         None => {
             problems.extend(cluster.missing().map(|silent| member_down(cluster, silent)));
-            let checks = [cut_off, not_serving, links, lag, incomplete];
+            let checks = [cut_off, not_serving, not_writing, links, lag, incomplete];
             problems.extend(checks.map(|check| check(cluster)));
         }
     }
@@ -32,13 +33,19 @@ pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Problem> {
 }
 
 fn member_down(cluster: &Cluster<'_>, silent: &Silent<'_>) -> Option<Problem> {
-    let (state, advice, remedy) = judge_absence(silent);
+    let is_only_out_of_reach =
+        silent.absence == Absence::Down && !cluster.is_missed_by_peers(silent.listed.id);
+    let (state, advice, remedy) = match is_only_out_of_reach {
+        true => ("does not answer from here", &[CHECK_ON_HOST][..], None),
+        false => judge_absence(silent),
+    };
     let summary = format!("Member {} {state}", silent.name);
 
     let behind = cluster.entries_behind(silent.listed.id).filter(|entries| *entries > 0);
     let evidence = [
         Some(silent.failure.clone()),
-        Votes::of(cluster).map(Votes::describe),
+        // With too few votes, this check runs only after a proof that more voters are up.
+        Votes::of(cluster).filter(|votes| !is_only_out_of_reach && !votes.are_too_few()).map(Votes::describe),
         behind.map(|entries| format!("it lags {entries} entries behind the leader")),
     ];
 
@@ -138,6 +145,18 @@ fn not_serving(cluster: &Cluster<'_>) -> Option<Problem> {
     problem(severity, "not-serving", "A member runs, but serves no linearizable reads", evidence, &advice)
 }
 
+fn not_writing(cluster: &Cluster<'_>) -> Option<Problem> {
+    let evidence = cluster.evidence(|member| {
+        let is_covered = member.refusal().is_some() || member.is_stalled();
+        member.write_failure().filter(|_| !is_covered).map(str::to_owned)
+    });
+    let advice = [
+        "The cause may be at any member. If this lasts, read the logs of all, and check their disks.",
+        "Also check that large packets pass between their hosts. Reads need only small ones.",
+    ];
+    problem(CRITICAL, "not-serving", "A member runs, but its writes fail", evidence, &advice)
+}
+
 fn links(cluster: &Cluster<'_>) -> Option<Problem> {
     let summary = "Running members do not reach each other";
     problem(WARNING, "link-down", summary, cluster.broken_links(), &[CHECK_NETWORK])
@@ -160,7 +179,7 @@ fn lag(cluster: &Cluster<'_>) -> Option<Problem> {
 fn incomplete(cluster: &Cluster<'_>) -> Option<Problem> {
     // This check runs only while there is a quorum.
     if Votes::of(cluster).is_some_and(Votes::are_too_few) {
-        let evidence = ["the cluster has served a linearizable read, so some of them run".to_owned()];
+        let evidence = ["the cluster has a quorum, so some of them run".to_owned()];
         let advice = ["Give --endpoints an address of each member that can be reached from here."];
         return problem(WARNING, "incomplete", "Most voters could not be examined", evidence, &advice);
     }

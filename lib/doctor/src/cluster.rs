@@ -102,7 +102,9 @@ impl<'a> Cluster<'a> {
         let mut members: Vec<_> = answering.collect();
         members.sort_by_key(|member| {
             let is_partial = !member.report.failure.is_empty();
-            (member.name.clone(), member.id, is_partial, member.report.key_hash.is_none())
+            // `etcdctl doctor` adds the outcome of its own requests to the first report from the member's address.
+            let is_passed_on = member.report.endpoint.is_empty();
+            (member.name.clone(), member.id, is_partial, is_passed_on, member.report.key_hash.is_none())
         });
         members.dedup_by_key(|member| member.id);
 
@@ -120,21 +122,30 @@ impl<'a> Cluster<'a> {
         self.silent.iter().filter(|silent| !silent.is_running)
     }
 
+    /// Whether a voter shows that it has no connection to this member. That `etcdctl doctor` cannot reach it says
+    /// nothing about the cluster's own network.
+    pub(crate) fn is_missed_by_peers(&self, id: u64) -> bool {
+        let is_voter = |member: &&Member<'a>| !member.status.is_learner;
+        // A member has no gauge for a peer that it has never been connected to.
+        let misses = |member: &Member<'a>| {
+            !member.metrics.0.is_empty() && member.metrics.is_connected_to(id) != Some(true)
+        };
+        self.members.iter().filter(is_voter).any(misses)
+    }
+
     /// The address at which `etcdctl doctor` has reached a member. None if a peer has passed its report on.
     pub(crate) fn endpoint_of(&self, id: u64) -> Option<&'a str> {
         let mut own = self.reports.iter().filter(|report| report.id == id);
         Some(&own.find(|report| !report.endpoint.is_empty())?.endpoint)
     }
 
-    /// Whether a member has served a linearizable read for this diagnosis, which proves a quorum.
-    pub(crate) fn has_served_a_read(&self) -> bool {
-        let has_read = |report: &Report| report.key_hash.as_ref().is_some_and(|hash| hash.read_revision > 0);
-
+    /// Whether a request for this diagnosis has passed consensus.
+    pub(crate) fn has_proven_quorum(&self) -> bool {
         // The first report is that of the member that was asked. Release 0.2 tries no read, and drops the refusals
         // from the reports that it passes on.
         let first = self.members.iter().find(|member| std::ptr::eq(member.report, &self.reports[0]));
         let has_tried = |member: &Member<'_>| member.report.backup.is_some() && member.log_end().is_some();
-        self.reports.iter().any(has_read)
+        self.reports.iter().any(|report| report.proves_quorum)
             || first.is_some_and(|first| has_tried(first) && first.refusal().is_none())
     }
 
@@ -251,6 +262,11 @@ impl<'a> Member<'a> {
             "" => (self.status.leader == 0).then_some("it has no leader"),
             refusal => Some(refusal),
         }
+    }
+
+    /// None if its writes succeed, or if that is unknown.
+    pub(crate) fn write_failure(&self) -> Option<&'a str> {
+        Some(self.report.write_failure.as_str()).filter(|failure| !failure.is_empty())
     }
 
     pub(crate) fn is_stalled(&self) -> bool {

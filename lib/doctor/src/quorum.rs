@@ -11,7 +11,7 @@ const RUNBOOK: &str = "docs/operations.md, \"Recover from a lost majority\"";
 
 pub(crate) fn check(cluster: &Cluster<'_>) -> Option<Problem> {
     // Members that cannot be reached from here may still reach each other.
-    if cluster.has_served_a_read() {
+    if cluster.has_proven_quorum() {
         return None;
     }
 
@@ -70,14 +70,13 @@ fn advice_without_majority(cluster: &Cluster<'_>) -> Vec<String> {
     let compared = names(cluster.members.iter().map(|member| &member.name));
     // A survivor's list may be as outdated as its log.
     let others = match cluster.list {
-        [] => "Any other member".to_owned(),
-        _ => format!(
-            "Each of {}, and any member added since,",
-            names(cluster.silent.iter().map(|silent| &silent.name))
-        ),
+        [] => "any other member".to_owned(),
+        _ => {
+            format!("{}, or any member added since", names(cluster.silent.iter().map(|silent| &silent.name)))
+        }
     };
     advice.extend([
-        format!("Only {compared} could be compared. {others} may have later writes, and so may a continuous backup."),
+        format!("Only {compared} could be compared. Later writes may be in a continuous backup, or on {others}."),
         "Check on their hosts that those members are lost for good, with their data. Only then:".to_owned(),
         format!("stop all members, and start {} alone with --force-new-cluster.", describe(cluster, survivor)),
         "Cost: writes that only the lost members had are gone. All others must join again, without their data."

@@ -9,7 +9,7 @@ use crate::remedy::Remedy;
 
 /// The packaged alert has the same limit.
 const QUOTA_PERCENT_MAX: u64 = 80;
-/// A key takes no more than this besides its name and its value. It is etcd's own estimate.
+/// A key takes no more than this besides its name and its value. It is etcd's own estimate, and also covers a lease.
 const KEY_OVERHEAD_BYTES: u64 = 256;
 /// With a smaller share of history, the live keys count as the cause.
 const HISTORY_PERCENT_MIN: u64 = 100 - QUOTA_PERCENT_MAX;
@@ -37,6 +37,7 @@ pub(crate) fn check(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<Prob
     evidence.extend(alarms);
     if !evidence.is_empty() {
         evidence.extend(usage.map(|usage| format!("before compression, the keys take {}", sizes(usage))));
+        evidence.extend((leases(cluster) > 0).then(|| format!("leases: {}", leases(cluster))));
     }
 
     let (advice, remedies) = match way_out(cluster, usage) {
@@ -74,10 +75,14 @@ fn way_out(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<(&'static str
     })
 }
 
-/// The most that the live keys can take. None beside etcd, whose half-empty pages have no such bound.
+/// The most that the live keys and the leases can take. None beside etcd, whose half-empty pages have no such bound.
 fn live_bytes_max(cluster: &Cluster<'_>, usage: Option<&Usage>) -> Option<u64> {
     let usage = usage.filter(|_| cluster.members.iter().all(Member::is_trilith))?;
-    Some(stored_bytes_max(usage.keys, usage.live_bytes))
+    Some(stored_bytes_max(usage.keys.saturating_add(leases(cluster)), usage.live_bytes))
+}
+
+fn leases(cluster: &Cluster<'_>) -> u64 {
+    cluster.reports.iter().map(|report| report.leases).max().unwrap_or(0)
 }
 
 /// Compression only lowers this bound.
@@ -104,6 +109,13 @@ fn advice_without_command(cluster: &Cluster<'_>, usage: Option<&Usage>) -> [&'st
         return [
             "The live keys would fit, but a compaction keeps the tombstones of its own revision.",
             "After a large delete, it needs a later revision to free them.",
+        ];
+    }
+
+    if all_fit(cluster, |_| stored_bytes_max(keys.keys, keys.live_bytes)) && leases(cluster) > keys.keys {
+        return [
+            "The live keys would fit, but the leases also take space, and most of them have no key.",
+            "Raise --quota-backend-bytes on one member at a time, or have their clients revoke them.",
         ];
     }
 

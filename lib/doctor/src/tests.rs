@@ -41,6 +41,7 @@ fn healthy() -> Vec<Report> {
             hash: 7,
             ..KeyHash::default()
         }),
+        proves_quorum: true,
         ..Report::default()
     };
     (1..=3).map(report).collect()
@@ -51,6 +52,7 @@ fn healthy_trilith() -> Vec<Report> {
     let mut reports = healthy();
     for report in &mut reports {
         report.key_hash = None;
+        report.proves_quorum = false;
         add(report, "trilith_disk_full 0");
         set_log_end(report, 2, 5000);
     }
@@ -132,7 +134,7 @@ fn members_that_are_missing_or_behind() {
     let mut alone = healthy().remove(0);
     let down = "warning member-down, warning member-down, warning incomplete";
     assert_found(&diagnose(std::slice::from_ref(&alone)).findings, down, "");
-    alone.key_hash = None;
+    alone.proves_quorum = false;
     assert_found(&diagnose(&[alone]).findings, "critical quorum", "1 of 3 voters");
     assert_found(&diagnose(&[Report::default()]).findings, "critical endpoint", "");
 }
@@ -151,6 +153,28 @@ fn a_cluster_in_which_no_member_reads_is_critical() {
     let mut reports = healthy();
     reports.iter_mut().for_each(|report| report.refusal = "timed out".to_owned());
     assert_found(&diagnose(&reports).findings, "critical not-serving", "m1: timed out");
+}
+
+#[test]
+fn a_cluster_that_reads_but_commits_nothing_is_critical() {
+    let mut reports = healthy();
+    reports[0].write_failure = "timed out".to_owned();
+    let diagnosis = diagnose(&reports);
+    assert_found(&diagnosis.findings, "critical not-serving", "m1: timed out");
+    assert_found(&diagnosis.notes[1..], "note migration-blocked", "its writes fail");
+}
+
+#[test]
+fn a_learner_is_removed_only_if_a_voter_misses_it() {
+    let mut reports = healthy();
+    reports.pop();
+    reports.iter_mut().for_each(|report| report.members[2].is_learner = true);
+    assert_eq!(commands(&diagnose(&reports)), ["etcdctl member remove 3"]);
+
+    reports.iter_mut().for_each(|report| report.metrics.clear());
+    let diagnosis = diagnose(&reports);
+    assert_found(&diagnosis.findings, "warning member-down", "m3 does not answer from here");
+    assert_eq!(commands(&diagnosis), [""; 0]);
 }
 
 #[test]
@@ -176,6 +200,7 @@ fn survivors(mut reports: Vec<Report>) -> Vec<Report> {
     for report in &mut reports {
         status(report).leader = 0;
         report.key_hash = None;
+        report.proves_quorum = false;
         set_connected(report, 3 - report.id, true);
         report.members.extend([4, 5].map(|id| Member { id, ..Member::default() }));
     }
@@ -201,11 +226,7 @@ fn the_survivor_has_the_latest_log() {
     sole.truncate(1);
     set_connected(&mut sole[0], 2, false);
     assert_eq!(chosen_survivor(&sole).as_deref(), Some("m1"));
-    assert_found(
-        &diagnose(&sole).findings,
-        "critical quorum",
-        "Each of m2, m3, 4, 5, and any member added since",
-    );
+    assert_found(&diagnose(&sole).findings, "critical quorum", "on m2, m3, 4, 5, or any member added since");
     status(&mut sole[0]).is_learner = true;
     assert_eq!(chosen_survivor(&sole), None, "etcd cannot continue as a learner");
 }
@@ -325,7 +346,8 @@ fn a_compaction_is_offered_only_if_it_makes_room() {
     assert_found(&diagnose(&full(990, 10)).findings, "critical quota", "Live keys take the space");
     assert_eq!(commands(&diagnose(&full(10, 990)[..2])), [""; 0], "the third quota is unknown");
 
-    let obstacles: [fn(&mut Report); 7] = [
+    let obstacles: [fn(&mut Report); 8] = [
+        |report| report.leases = 3,
         |report| report.latest_tombstones = None,
         |report| report.latest_tombstones = Some(Usage { keys: 3, history_bytes: 30, ..Usage::default() }),
         |report| add(report, "etcd_debugging_mvcc_compact_revision 50"),

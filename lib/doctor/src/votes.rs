@@ -41,5 +41,7 @@ pub(crate) fn has_no_margin(cluster: &Cluster<'_>) -> bool {
     let voters = cluster.members.iter().filter(|member| !member.status.is_learner);
     let sound = voters.filter(|voter| voter.refusal().is_none() && !voter.is_stalled()).count();
     let lacks_voters = Votes::of(cluster).is_none_or(|votes| sound < votes.all && sound <= votes.quorum());
-    lacks_voters || !cluster.broken_links().is_empty()
+    // The member that fails a write need not be the one at fault.
+    let fails_writes = cluster.members.iter().any(|member| member.write_failure().is_some());
+    lacks_voters || fails_writes || !cluster.broken_links().is_empty()
 }

@@ -84,6 +84,9 @@ impl Doctor {
         if caller.require_root().is_err() {
             reports.iter_mut().for_each(redact);
         }
+        if keys.is_some() {
+            reports[0].leases = caller.lease_count() as u64;
+        }
         reports[0].usage = keys;
         reports[0].latest_tombstones = tombstones;
 

@@ -1,4 +1,4 @@
-//! Decides which addresses to ask. There are at most four rounds, and each asks its addresses at once.
+//! Decides which addresses to ask. There are at most five rounds, and each asks its addresses at once.
 //!
 //! Credentials go to an advertised client URL only if no endpoint had that member's report, and never in plain text
 //! unless an endpoint gets them that way.
@@ -9,7 +9,7 @@ use trilith_proto::etcdserverpb::Member;
 use trilith_proto::trilithpb::Report;
 
 use super::endpoint::{AskError, Silence, ask};
-use super::key_hash;
+use super::{key_hash, write_probe};
 use crate::client::Config;
 use crate::exit::Failure;
 use crate::login::Login;
@@ -51,14 +51,14 @@ pub(super) async fn reports(config: &Config) -> Result<Vec<Report>, Failure> {
         .await;
     }
 
-    add_key_hashes(&mut attempts).await;
+    probe_voters(&mut attempts).await;
 
     let failures = attempts.iter().flat_map(|attempt| failure_reports(attempt, &attempts, &members));
     Ok(received(&attempts).cloned().chain(failures).collect())
 }
 
-/// If a voter runs etcd, asks each voter that has answered at its own address for a read and a hash.
-async fn add_key_hashes(attempts: &mut [Attempt]) {
+/// Tries the log at each voter that has answered at its own address. If one runs etcd, each also gives a hash.
+async fn probe_voters(attempts: &mut [Attempt]) {
     let headers = received(attempts).filter_map(|report| report.status.as_ref()?.header);
     let known_revision = headers.map(|header| header.revision).max().unwrap_or(0);
 
@@ -71,6 +71,9 @@ async fn add_key_hashes(attempts: &mut [Attempt]) {
             voters.push((report, config));
         }
     }
+
+    let probes = voters.iter_mut().map(|(report, config)| write_probe::add(report, config));
+    join_all(probes.map(Box::pin)).await;
 
     if voters.iter().any(|(report, _)| !trilith_doctor::is_of_trilith(report)) {
         let hashes = voters.into_iter().map(|(report, config)| key_hash::add(report, config, known_revision));

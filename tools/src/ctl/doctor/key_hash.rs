@@ -4,9 +4,9 @@ use trilith_doctor::Metrics;
 use trilith_proto::etcdserverpb::{HashKvRequest, RangeRequest, ResponseHeader};
 use trilith_proto::trilithpb::Report;
 use trilith_proto::trilithpb::report::KeyHash;
-use trilith_rpc::status::{PERMISSION_DENIED, USER_EMPTY};
 
 use super::endpoint::DIAGNOSIS_TIME;
+use super::write_probe::is_denial;
 use crate::client::{Client, Config};
 
 /// Completes the report of the only endpoint of `config`. Some member has reached `known_revision` before this call.
@@ -15,12 +15,16 @@ pub(super) async fn add(report: &mut Report, config: &Config, known_revision: i6
     let outcome = async {
         let client = config.connect(config.deadline()).await.map_err(|failure| failure.text)?;
 
-        let read = read(&client).await.inspect_err(|error| {
-            if !is_denial(error) && report.refusal.is_empty() {
-                report.refusal = format!("a linearizable read fails: {error}");
+        let read = read(&client).await;
+        match &read {
+            Err(error) if !is_denial(error) => {
+                if report.refusal.is_empty() {
+                    report.refusal = format!("a linearizable read fails: {error}");
+                }
             }
-        })?;
-        key_hash.read_revision = revision_at(report.id, read)?;
+            _ => report.proves_quorum = true,
+        }
+        key_hash.read_revision = revision_at(report.id, read?)?;
 
         // At the revision of its last compaction, etcd refuses a hash or returns a remembered one. That revision is
         // then the latest, and 0 asks for a new hash of it.
@@ -37,7 +41,6 @@ pub(super) async fn add(report: &mut Report, config: &Config, known_revision: i6
     };
 
     if let Err(error) = outcome.await {
-        report.restricted |= is_denial(&error);
         key_hash.failure = error;
     }
     report.key_hash = Some(key_hash);
@@ -54,9 +57,4 @@ fn revision_at(member_id: u64, header: Option<ResponseHeader>) -> Result<i64, St
         Some(header) if header.member_id == member_id => Ok(header.revision),
         _ => Err("another member has answered at its address, as behind a load balancer".to_owned()),
     }
-}
-
-/// etcd checks permissions after a read has gone through consensus, so a denial is no fault of the member.
-fn is_denial(error: &str) -> bool {
-    error == PERMISSION_DENIED.message || error == USER_EMPTY.message
 }

@@ -4,6 +4,7 @@ mod endpoint;
 mod gather;
 mod invocation;
 mod key_hash;
+mod write_probe;
 
 use std::time::Duration;
 

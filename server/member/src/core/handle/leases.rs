@@ -44,7 +44,8 @@ impl Handle {
         self.shared.lessor().set_owner(lease, owner);
     }
 
-    pub(crate) fn lease_count(&self) -> usize {
+    /// The number of leases.
+    pub fn lease_count(&self) -> usize {
         self.shared.lessor().count()
     }
 

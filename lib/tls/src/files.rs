@@ -33,9 +33,13 @@ fn invalid_file(path: &Path, reason: impl ToString) -> Error {
     Error::File { path: path.to_owned(), reason: reason.to_string() }
 }
 
-/// Reads all certificates of a file. The result is never empty. As in etcd, a damaged block is skipped.
-fn certificates(path: &Path, usage: &mut Usage) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let (blocks, damage) = pem::intact_blocks(&read(path, usage)?);
+/// Parses the certificates among the blocks of a file. The result is never empty. As in etcd, a damaged block is
+/// skipped.
+fn certificates(
+    path: &Path,
+    (blocks, damage): (Vec<pem::Block>, Option<String>),
+    usage: &mut Usage,
+) -> Result<Vec<CertificateDer<'static>>, Error> {
     // OpenSSL also writes X509 CERTIFICATE and TRUSTED CERTIFICATE. DER has no label.
     let is_certificate = |block: &pem::Block| block.label.is_empty() || block.label.ends_with("CERTIFICATE");
     let mut found = Vec::new();
@@ -78,7 +82,8 @@ pub(crate) fn key_pair(
     provider: &CryptoProvider,
     usage: &mut Usage,
 ) -> Result<CertifiedKey, Error> {
-    let chain = certificates(cert, usage)?;
+    let blocks = pem::intact_blocks(&read(cert, usage)?);
+    let chain = certificates(cert, blocks, usage)?;
     let der = pem::private_key(&read(key, usage)?, key).map_err(|reason| invalid_file(key, reason))?;
     usage.mark_used(&der);
 
@@ -137,7 +142,8 @@ impl Authorities {
 
 /// Reads a file of trusted CAs.
 pub(crate) fn authorities(path: &Path, usage: &mut Usage) -> Result<Authorities, Error> {
-    Ok(Authorities::new(certificates(path, usage)?.into_iter()))
+    let blocks = pem::trusted_blocks(&read(path, usage)?);
+    Ok(Authorities::new(certificates(path, blocks, usage)?.into_iter()))
 }
 
 /// The system's trusted CAs. Unreadable ones are ignored, and the result may be empty.
@@ -154,7 +160,7 @@ pub(crate) fn system_authorities(usage: &mut Usage) -> Authorities {
 
 /// Skips OpenSSL's other labels, which may come with settings that distrust the certificate.
 fn plain_certificates(file: &[u8]) -> impl Iterator<Item = CertificateDer<'static>> {
-    let (blocks, _) = pem::intact_blocks(file);
+    let (blocks, _) = pem::trusted_blocks(file);
     blocks.into_iter().filter(|block| block.label == "CERTIFICATE").map(|block| block.der.into())
 }
 
@@ -198,5 +204,26 @@ mod tests {
             let bundle = format!("{mark}{CA}{CA}{mark}{CA}");
             assert_eq!(pem::blocks(bundle.as_bytes()).unwrap().len(), 1, "{mark}");
         }
+    }
+
+    #[test]
+    fn a_ca_whose_markers_were_altered_is_not_trusted() {
+        const CA: &str = include_str!("../tests/keys/p521/ca.crt");
+        const OTHER: &str = include_str!("../tests/keys/rsa1024/ca.crt");
+        let path = std::env::temp_dir().join(format!("trilith-altered-ca-{}", std::process::id()));
+        for altered in [
+            format!("DISABLED {OTHER}"),
+            format!("-- {OTHER}"),
+            format!("-{OTHER}"),
+            format!("{}REM {OTHER}", &OTHER[..100]),
+            format!("{} # old\n", OTHER.trim_end()),
+            OTHER.replacen('\n', " # disabled: 2026\n", 1),
+            OTHER.replace("BEGIN ", "BEGIN DISABLED "),
+            OTHER.replace("END CERTIFICATE", "END X"),
+        ] {
+            std::fs::write(&path, format!("{CA}{altered}")).unwrap();
+            assert_eq!(authorities(&path, &mut Usage::default()).unwrap().0.len(), 1, "{altered}");
+        }
+        std::fs::remove_file(path).unwrap();
     }
 }

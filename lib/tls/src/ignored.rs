@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use crate::pem::{self, Content, Encoding};
+use crate::pem::{self, Content, DASHES, Encoding};
 use crate::stamp::FileStamp;
 
 /// The target of the warnings in the log.
@@ -20,8 +20,6 @@ const NAMED_PARTS_MAX: usize = 5;
 const BINARY_CONTROLS_MIN: usize = 4;
 /// The length of a full line in the body of a PEM block. Most programs write 64 characters, and some 60 or 76.
 const BODY_LINE_CHARS_MIN: usize = 60;
-/// The dashes around the label of a PEM block.
-const DASHES: &str = "-----";
 
 /// The warnings that this process has logged.
 static LOGGED: Mutex<BTreeSet<(PathBuf, FileStamp, String)>> = Mutex::new(BTreeSet::new());
@@ -69,6 +67,8 @@ impl Usage {
                 Content::Block(block) if self.used.contains(&block.der) || block.label == "EC PARAMETERS" => {
                 }
                 Content::Block(block) => found.push(format!("line {line}: {}", unused_block(&block.label))),
+                Content::Altered(block) if self.used.contains(&block.der) => {}
+                Content::Altered(_) => found.push(format!("line {line}: {}", pem::ALTERED)),
                 Content::Damaged(error) => found.push(format!("line {line}: {error}")),
                 Content::Text(text) => {
                     if let Some((offset, reason)) = find_data(&text, Encoding::of(file)) {
@@ -181,6 +181,7 @@ mod tests {
                 (text(OTHER), "the PEM block CERTIFICATE is not used"),
                 (text(KEY), "PRIVATE KEY is not used"),
                 (text(&OTHER.replace("CERTIFICATE", "PKCS7")), "openssl pkcs7"),
+                (text(&format!("DISABLED {OTHER}")), "other text on its BEGIN or END line"),
                 (text(&OTHER[..100]), "has no end"),
                 (text(&OTHER.replace("MII", "M!I")), "is damaged"),
                 (text(OTHER.split_once('\n').unwrap().1), "without a valid BEGIN line"),

@@ -8,6 +8,11 @@ use base64::engine::general_purpose::STANDARD;
 
 const BEGIN: &str = "-----BEGIN ";
 pub(crate) const END: &str = "-----END ";
+/// The dashes around the label of a block.
+pub(crate) const DASHES: &str = "-----";
+pub(crate) const ALTERED: &str =
+    "a PEM block has other text on its BEGIN or END line, or their labels differ (repair or remove it)";
+const LINE_ENDS: [char; 2] = ['\r', '\n'];
 /// The most characters of a label that a message shows.
 const LABEL_CHARS_MAX: usize = 32;
 
@@ -35,11 +40,27 @@ pub fn blocks(file: &[u8]) -> Result<Vec<Block>, String> {
 
 /// Like [`blocks`], but skips damaged blocks. Also returns the error of the first damaged one.
 pub(crate) fn intact_blocks(file: &[u8]) -> (Vec<Block>, Option<String>) {
+    collect_blocks(parts(file))
+}
+
+/// Like [`intact_blocks`], but a block whose markers were altered counts as damaged. etcd ignores such a block, so
+/// operators disable a CA that way.
+pub(crate) fn trusted_blocks(file: &[u8]) -> (Vec<Block>, Option<String>) {
+    let mut parts = parts(file);
+    for part in &mut parts {
+        if matches!(part.content, Content::Altered(_)) {
+            part.content = Content::Damaged(ALTERED.to_owned());
+        }
+    }
+    collect_blocks(parts)
+}
+
+fn collect_blocks(parts: Vec<Part>) -> (Vec<Block>, Option<String>) {
     let mut blocks = Vec::new();
     let mut damage = None;
-    for part in parts(file) {
+    for part in parts {
         match part.content {
-            Content::Block(block) => blocks.push(block),
+            Content::Block(block) | Content::Altered(block) => blocks.push(block),
             Content::Damaged(error) => drop(damage.get_or_insert(error)),
             Content::Text(_) => {}
         }
@@ -56,6 +77,8 @@ pub(crate) struct Part {
 
 pub(crate) enum Content {
     Block(Block),
+    /// A block with other text on its BEGIN or END line, or with two labels.
+    Altered(Block),
     /// A block that cannot be decoded, with the reason.
     Damaged(String),
     Text(String),
@@ -77,18 +100,44 @@ pub(crate) fn parts(file: &[u8]) -> Vec<Part> {
 
     let text = Encoding::of(file).decode(file);
     let mut pieces = split_at_blocks(&text).into_iter();
-    let before = pieces.next().unwrap_or_default();
+    let mut before = pieces.next().unwrap_or_default();
     push(Content::Text(before.to_owned()), before);
     for piece in pieces {
-        let (source, after) = piece.split_at(piece.find(END).map_or(piece.len(), |at| at + END.len()));
-        push(block(source).map_or_else(Content::Damaged, Content::Block), source);
+        let end = piece.find(END);
+        let (source, rest) = piece.split_at(end.map_or(piece.len(), |at| at + END.len()));
 
         // The label of the END line belongs to the block.
-        let after = after.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == ' ');
+        let label_bytes = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != ' ').unwrap_or(rest.len());
+        let (end_label, after) = rest.split_at(label_bytes);
         let after = after.trim_start_matches('-');
+
+        let content = match block(source) {
+            Ok(block) if block.label != end_label || has_annotation(before, source, after) => {
+                Content::Altered(block)
+            }
+            Ok(block) => Content::Block(block),
+            Err(damage) => Content::Damaged(damage),
+        };
+        push(content, source);
         push(Content::Text(after.to_owned()), after);
+        before = if end.is_some() { after } else { source };
     }
     parts
+}
+
+/// Whether someone has written on the BEGIN or END line of a block. Pasting and joining files leaves only white space,
+/// quotes, byte-order marks or binary data there.
+fn has_annotation(before: &str, source: &str, after: &str) -> bool {
+    let is_writing = |text: &str| {
+        let is_binary = text.contains(|c: char| c.is_ascii_control() && !c.is_whitespace());
+        !is_binary && text.contains(|c: char| !c.is_whitespace() && !matches!(c, '"' | '\'' | '\u{feff}'))
+    };
+
+    // Any other text after the label breaks the base64, but a colon makes it look like a header.
+    let has_header = source.split(LINE_ENDS).next().is_some_and(|line| line.contains(':'));
+    has_header
+        || before.rsplit(LINE_ENDS).next().is_some_and(is_writing)
+        || after.split(LINE_ENDS).next().is_some_and(is_writing)
 }
 
 /// Splits a text at each BEGIN that is not commented out. Operators disable a CA that way, since etcd and OpenSSL
@@ -97,7 +146,7 @@ fn split_at_blocks(text: &str) -> Vec<&str> {
     let mut pieces = Vec::new();
     let mut piece_start = 0;
     let mut line_start = 0;
-    for line in text.split_inclusive(['\r', '\n']) {
+    for line in text.split_inclusive(LINE_ENDS) {
         if !is_comment(line) {
             for (at, _) in line.match_indices(BEGIN) {
                 pieces.push(&text[piece_start..line_start + at]);
@@ -117,12 +166,12 @@ pub(crate) fn is_comment(line: &str) -> bool {
 
 /// Parses a block. `text` begins with the label; anything after the block is ignored.
 fn block(text: &str) -> Result<Block, String> {
-    let parts = text.split_once("-----").and_then(|(label, rest)| Some((label, rest.split_once(END)?.0)));
+    let parts = text.split_once(DASHES).and_then(|(label, rest)| Some((label, rest.split_once(END)?.0)));
     let Some((label, body)) = parts else {
         return Err("a PEM block in it has no end: the file is incomplete".to_owned());
     };
     // Only headers contain a colon: base64 does not use it.
-    let (headers, data): (Vec<_>, Vec<_>) = body.split(['\r', '\n']).partition(|line| line.contains(':'));
+    let (headers, data): (Vec<_>, Vec<_>) = body.split(LINE_ENDS).partition(|line| line.contains(':'));
     let data: String = data.into_iter().flat_map(str::split_whitespace).collect();
     let der = STANDARD
         .decode(data)

@@ -59,6 +59,10 @@ check_files() {
     refused issuerRef helm template "$CHART" --set tls.enabled=true,tls.certManager.issuerRef.kind=Issuer
     refused 'choose another' helm template on "$CHART"
     helm template "$CHART" --set enabled=true >/dev/null
+    # The member has this flag in every release, and its restore only after 0.2.
+    local restores=(helm template "$CHART" --set 'tls.enabled=true,restore.url=s3://b')
+    [ "$("${restores[@]}" --set image.tag=0.2.0 | grep -c peer-cert-file)" = 1 ]
+    [ "$("${restores[@]}" --set image.tag=0.3.0 | grep -c peer-cert-file)" = 2 ]
 
     kubectl --namespace default apply --filename "$REPOSITORY/tests/helm/earlier.yaml"
     kubectl --namespace default apply --filename "$MANIFEST"
@@ -128,6 +132,7 @@ check_aliases() {
     refused 'two subcharts have the name shop' "${shop[@]}"
     "${shop[@]}" --set second.nameOverride=second
     kubectl --namespace default get statefulset shop shop-second
+    refused 'would replace the cluster' "${shop[@]}" --set store.nameOverride=second
     ok "an installation reads no claims, and a second alias gets a cluster only under a name of its own"
 }
 

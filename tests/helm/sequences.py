@@ -97,25 +97,42 @@ def changed_by_kubectl(operator: Operator) -> None:
 
 
 def post_rendered(operator: Operator) -> None:
-    """A post-renderer changes the image in each upgrade, so that is no reason for a restart. An edit by kubectl is."""
+    """A post-renderer changes the image in each upgrade, and Helm keeps the annotation of a restart."""
     release = operator.release
     operator.install(Values())
-    require(release.upgrade("--post-renderer=mirror").succeeded, "the post-renderer has failed")
-    release.kubectl("set", "resources", f"statefulset/{release.name}", "--limits=memory=2Gi")
+    require(release.upgrade("--post-renderer=mirror", "--set=podAnnotations.a=b").succeeded, "no post-renderer")
+    release.kubectl("rollout", "restart", f"statefulset/{release.name}")
     release.settle()
-    operator.lose_node(0)
-    refusal = release.upgrade("--post-renderer=mirror", "--dry-run=server")
-    require(MEMBER_DOWN in refusal.output, "an upgrade undoes `kubectl set resources` while a member is down")
 
-    operator.return_nodes()
-    wait_until("all pods are ready", release.is_rolled_out)
-    require(release.upgrade("--post-renderer=mirror", "--force-conflicts").succeeded, "the edit cannot be undone")
-    release.settle()
     operator.lose_node(0)
     ready = release.ready_pods()
     require(release.upgrade("--post-renderer=mirror").succeeded, "an upgrade that changes no pod is refused")
     release.settle()
     require(release.ready_pods() == ready, "the same post-renderer has restarted pods")
+
+    release.kubectl("delete", "statefulset", release.name, "--cascade=orphan")
+    refusal = release.upgrade("--post-renderer=mirror")
+    require(MEMBER_DOWN in refusal.output, "a new StatefulSet restarts pods that kubectl has restarted")
+    require("delete all pods" in refusal.output, "a refusal names no way out")
+    release.kubectl("delete", "pod", *(f"{release.name}-{number}" for number in range(3)))
+    require(release.upgrade().succeeded, "the refusal's way out is refused")
+
+
+def edited_by_kubectl(operator: Operator) -> None:
+    """Helm puts back a field that was removed, although no value has changed."""
+    release = operator.release
+    operator.install(Values())
+    removal = '[{"op": "remove", "path": "/spec/template/spec/containers/0/resources/limits"}]'
+    release.kubectl("patch", "statefulset", release.name, "--type=json", "--patch", removal)
+    release.settle()
+    operator.lose_node(0)
+    require(MEMBER_DOWN in release.upgrade().output, "an upgrade undoes an edit while a member is down")
+
+    release.kubectl("delete", "statefulset", release.name, "--cascade=orphan")
+    require(MEMBER_DOWN in release.upgrade().output, "a new StatefulSet undoes an edit while a member is down")
+    operator.return_nodes()
+    wait_until("all pods are ready", lambda: len(release.ready_pods()) == 3)
+    require(release.upgrade().succeeded, "healthy pods get no StatefulSet")
 
 
 def grow_during_restart(operator: Operator) -> None:
@@ -143,6 +160,7 @@ KNOWN_SEQUENCES = [
     Sequence("never-ready", never_ready, has_password=True),
     Sequence("reinstall-with-fewer", reinstall_with_fewer),
     Sequence("changed-by-kubectl", changed_by_kubectl),
+    Sequence("edited-by-kubectl", edited_by_kubectl),
     Sequence("post-rendered", post_rendered),
 ]
 # The short run leaves these out.

@@ -38,6 +38,7 @@ To change the name, see "TLS and the password" in docs/helm.md.
 no pod is ready, and removing members needs a quorum. Keep all members and claims, and restore the quorum first.
 The pods' events and logs say why they are not ready. If other values cure them, upgrade to those with members={{ . }}.
 If most volumes are lost, see "A lost majority" in docs/helm.md.
+Only if the cluster has never served: uninstall it, delete its claims, and install it with the lower number.
 {{- end }}
 
 {{- /* Takes `root` and `running`. */}}
@@ -45,7 +46,9 @@ If most volumes are lost, see "A lost majority" in docs/helm.md.
 this upgrade would stop another member while these pods are not ready: {{ join " " .running.blockers }}.
 {{- if .running.orphaned }}
 Their StatefulSet is missing. Create it again first: upgrade with the chart and the values that the ready pods have.
-Only the sizes and classes in `storage` may differ.
+Only the sizes and classes in `storage` may differ. If kubectl has edited or restarted the pods, that is refused too.
+Then repair the pods that are down. If you cannot, delete all pods but keep their claims, and upgrade with the same
+number of members. The cluster is down in between.
 {{- else }}
 Wait for them, or repair them. If they need the new values to start, pause rollouts, and upgrade again:
 
@@ -62,7 +65,7 @@ Some pods were not ready before this upgrade, and the rollout may never reach th
 ready, so that they start with the new values. Their claims stay.
 
     {{ $kubectl }} delete pod {{ join " " .running.down }} --ignore-not-found
-{{- if and .running.serves .running.started }}
+{{- if and .running.readyPods .running.started }}
 
 A pod exits if the cluster has removed its member. Each of these commands looks for that in the pod's log. Only then
 does it delete the pod's claims, which discards their data for good. The pod then joins as a new member.

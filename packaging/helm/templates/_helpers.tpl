@@ -74,11 +74,12 @@ metadata:
     {{- $pod := print (include "trilith.clusterName" $) "-" $n }}
     {{- if $n }}{{ ",\\\n  " }}{{ end }}{{ $pod }}={{ $scheme }}://{{ $pod }}.$(DOMAIN):2380
   {{- end }}"
-{{- if .Values.tls.enabled }}
+{{- end }}
+
+{{- define "trilith.peerTlsFlags" -}}
 - --peer-cert-file=/etc/trilith/peer/tls.crt
 - --peer-key-file=/etc/trilith/peer/tls.key
 - --peer-trusted-ca-file=/etc/trilith/peer/ca.crt
-{{- end }}
 {{- end }}
 
 {{- /* The fields of every pod. */}}

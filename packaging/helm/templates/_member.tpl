@@ -71,6 +71,10 @@ spec:
         - {{ or .url .snapshot | quote }}
         - --if-needed
         {{- include "trilith.memberFlags" $ | nindent 8 }}
+        {{- /* The etcdutl of release 0.2 lacks these flags. */}}
+        {{- if and $.Values.tls.enabled (not (hasPrefix "0.2." $.Values.image.tag)) }}
+        {{- include "trilith.peerTlsFlags" $ | nindent 8 }}
+        {{- end }}
         {{- range $flag, $value := dict "to-revision" (int64 .toRevision) "to-time" .toTime "chain" .chain }}
         {{- if $value }}
         - {{ print "--" $flag "=" $value | quote }}
@@ -108,6 +112,9 @@ spec:
       command:
         - etcd
         {{- include "trilith.memberFlags" . | nindent 8 }}
+        {{- if .Values.tls.enabled }}
+        {{- include "trilith.peerTlsFlags" . | nindent 8 }}
+        {{- end }}
         - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
         - --advertise-client-urls={{ $scheme }}://$(POD).$(DOMAIN):2379
         - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380

@@ -8,10 +8,10 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
   down       the pods that this upgrade keeps, and that are not ready
   started    those of them whose container has started, and so has a log
   blockers   those of them that have a lower number than a ready pod
-  serves     whether any pod is ready, which needs a quorum
-  restarts   whether this upgrade changes the pod template, or else any ready pod
+  readyPods  the `metadata` of the pods that are ready, each in a dict. Any of them proves a quorum
   paused     whether an operator has stopped rollouts, with the strategy OnDelete
   peerNames  for each ready pod that restricts its peers' common names, the list of those that it allows
+  chart      the StatefulSet's annotation `trilith/chart`
   orphaned   whether the pods have no StatefulSet, as after `kubectl delete --cascade=orphan`
 */}}
 {{- define "trilith.running" }}
@@ -44,18 +44,9 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
     {{- $members = max $members (dig "spec" "replicas" 0 $statefulSet) | int }}
     {{- $running = dict "members" $members "template" $template "orphaned" (not $statefulSet) }}
     {{- $_ := set $running "paused" (and $statefulSet (eq $statefulSet.spec.updateStrategy.type "OnDelete")) }}
+    {{- $_ := set $running "chart" (dig "metadata" "annotations" "trilith/chart" "" $statefulSet) }}
 
-    {{- range $templates }}
-      {{- $matters := or $statefulSet (include "trilith.isReady" .) }}
-      {{- $checksum := dig "metadata" "annotations" "trilith/pod-checksum" "" . }}
-      {{- if and $matters (ne $checksum (include "trilith.podChecksum" $)) }}
-        {{- $_ := set $running "restarts" true }}
-      {{- end }}
-    {{- end }}
-    {{- if and $statefulSet (include "trilith.revertsKubectl" (dict "root" $ "statefulSet" $statefulSet)) }}
-      {{- $_ := set $running "restarts" true }}
-    {{- end }}
-
+    {{- $readyPods := list }}
     {{- $peerNames := list }}
     {{- $down := list }}
     {{- $started := list }}
@@ -64,7 +55,7 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
       {{- $pod := lookup "v1" "Pod" $.Release.Namespace $podName }}
       {{- if include "trilith.isReady" $pod }}
         {{- $_ := set $running "blockers" $down }}
-        {{- $_ := set $running "serves" true }}
+        {{- $readyPods = pick $pod "metadata" | append $readyPods }}
         {{- with include "trilith.allowedPeerNames" $pod }}
           {{- $peerNames = splitList "," . | append $peerNames }}
         {{- end }}
@@ -73,6 +64,7 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
         {{- if eq (dig "status" "phase" "" $pod) "Running" }}{{ $started = append $started $podName }}{{ end }}
       {{- end }}
     {{- end }}
+    {{- $_ := set $running "readyPods" $readyPods }}
     {{- $_ := set $running "peerNames" $peerNames }}
     {{- $_ := set $running "down" $down }}
     {{- $_ := set $running "started" $started }}
@@ -95,19 +87,42 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
 {{- end }}
 
 {{- /*
-Whether this upgrade undoes an edit of the members' container by kubectl, which leaves the checksum as it is. Takes
-`root` and `statefulSet`. A difference alone proves nothing: a post-renderer or a webhook makes the same one again.
+Whether this upgrade is known to leave the ready pods as they are. Takes `root` and `running`.
+
+The checksum shows that the chart renders what it did before. Comparing fields could not show more, since Kubernetes,
+post-renderers and webhooks change them each time. But an edit, which Helm may undo, keeps the checksum. It leaves a
+second pod template with that checksum among the StatefulSet's revisions, which outlive `--cascade=orphan`.
 */}}
-{{- define "trilith.revertsKubectl" }}
-  {{- $live := include "trilith.memberContainer" .statefulSet.spec.template | fromJson }}
-  {{- $wanted := include "trilith.memberSpec" .root | fromYaml | include "trilith.memberContainer" | fromJson }}
-  {{- range .statefulSet.metadata.managedFields }}
-    {{- if hasPrefix "kubectl" .manager }}
-      {{- $edited := dig "f:spec" "f:template" "f:spec" "f:containers" `k:{"name":"etcd"}` dict .fieldsV1 }}
-      {{- range list "image" "command" "resources" }}
-        {{- if and (hasKey $edited (print "f:" .)) (not (deepEqual (get $live .) (get $wanted .))) }}true{{ end }}
+{{- define "trilith.keepsPods" }}
+  {{- $wanted := include "trilith.podChecksum" .root }}
+  {{- $orphaned := .running.orphaned }}
+  {{- $restartedAt := "kubectl.kubernetes.io/restartedAt" }}
+  {{- $keeps := true }}
+
+  {{- /* Helm leaves the additions of others in a StatefulSet, such as this annotation. A new one lacks them all. */}}
+  {{- range ternary .running.readyPods (list .running.template) $orphaned }}
+    {{- $annotations := .metadata.annotations | default dict }}
+    {{- $losesAddition := and $orphaned (hasKey $annotations $restartedAt) }}
+    {{- if or (ne (get $annotations "trilith/pod-checksum") $wanted) $losesAddition }}
+      {{- $keeps = false }}
+    {{- end }}
+  {{- end }}
+
+  {{- if $keeps }}
+    {{- $name := include "trilith.clusterName" .root }}
+    {{- $templates := dict }}
+    {{- range (lookup "apps/v1" "ControllerRevision" .root.Release.Namespace "").items }}
+      {{- $checksum := dig "data" "spec" "template" "metadata" "annotations" "trilith/pod-checksum" "" . }}
+      {{- if and $checksum (eq (dig "metadata" "labels" "app" "" .) $name) (or $orphaned (eq $checksum $wanted)) }}
+        {{- $template := .data.spec.template }}
+        {{- $_ := unset $template.metadata.annotations $restartedAt }}
+        {{- if and (hasKey $templates $checksum) (not (deepEqual (get $templates $checksum) $template)) }}
+          {{- $keeps = false }}
+        {{- end }}
+        {{- $_ := set $templates $checksum $template }}
       {{- end }}
     {{- end }}
+    {{- if and $keeps (hasKey $templates $wanted) }}true{{ end }}
   {{- end }}
 {{- end }}
 

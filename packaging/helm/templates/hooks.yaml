@@ -7,7 +7,7 @@
 {{- if include "trilith.password" . }}
   {{- /* The members may wait for their volumes or their restore, and must not stay without a password then. */}}
   {{- $job := dict "args" (list "auth" "init") "spec" (dict "backoffLimit" 1000) }}
-  {{- if or (not $running) $running.serves }}
+  {{- if or (not $running) $running.readyPods }}
     {{- $_ := set $jobs (print $name "-auth") (set $job "events" "post-install,post-upgrade") }}
   {{- else }}
     {{- /*

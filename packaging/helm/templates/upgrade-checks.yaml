@@ -4,9 +4,11 @@
 {{- $restores := or .Values.restore.url .Values.restore.snapshot }}
 {{- $running := include "trilith.running" . | fromJson }}
 
-{{- if and .Release.IsUpgrade (not $running) }}
-  {{- with include "trilith.formerName" . }}
-    {{- fail (printf "the new name %s would replace the cluster %s by an empty one; keep the old name" $name .) }}
+{{- $isOfOtherChart := and $running.chart (ne $running.chart (sha256sum .Template.BasePath)) }}
+{{- if and .Release.IsUpgrade (or (not $running) $isOfOtherChart) }}
+  {{- $former := include "trilith.formerName" . }}
+  {{- if and $former (ne $former $name) }}
+    {{- fail (printf "the new name %s would replace the cluster %s by another one; keep the old name" $name $former) }}
   {{- end }}
 {{- end }}
 
@@ -42,12 +44,13 @@
   {{- end }}
 
   {{- /* The pods that would stop may have the only copy, and a sole member without data founds an empty cluster. */}}
-  {{- if and (lt $members $before) (not $running.serves) }}
+  {{- if and (lt $members $before) (not $running.readyPods) }}
     {{- fail (include "trilith.advice.noQuorum" $before) }}
   {{- end }}
 
   {{- /* Up to Kubernetes 1.36, a rollout goes from the last pod to the first, and ignores those still ahead. */}}
-  {{- if and $running.blockers $running.restarts (not $running.paused) }}
-    {{- fail (include "trilith.advice.memberDown" (dict "root" . "running" $running)) }}
+  {{- $context := dict "root" . "running" $running }}
+  {{- if and $running.blockers (not $running.paused) (not (include "trilith.keepsPods" $context)) }}
+    {{- fail (include "trilith.advice.memberDown" $context) }}
   {{- end }}
 {{- end }}

@@ -264,8 +264,24 @@ has_old_cluster_version() {
     [ "$(curl -sS "127.0.0.$1:2379/version" | jq -r .etcdcluster)" = "${RELEASE:0:3}.0" ]
 }
 
+# logs_in N PASSWORD
+logs_in() {
+    curl -fsS "127.0.0.$1:2379/v3/auth/authenticate" -d "{\"name\": \"root\", \"password\": \"$2\"}"
+}
+
 bootstrap_led_by_trilith() {
     bootstrap "$TRILITH" "$TRILITH" "$OLD"
+
+    # etcd 3.4 hashes the password of an entry itself.
+    local trilith=("$TRILITH/etcdctl" --command-timeout=30s)
+    use 1
+    "${trilith[@]}" user add root:first
+    "${trilith[@]}" user grant-role root root
+    "${trilith[@]}" auth enable
+    retry logs_in 3 first
+    "${trilith[@]}" --user=root:first user passwd root --interactive=false <<<second
+    retry logs_in 3 second
+    retry logs_in 2 second
 }
 
 bootstrap_led_by_etcd() {

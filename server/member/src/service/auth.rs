@@ -16,6 +16,7 @@ use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::auth::{AuthStatus, ROOT, all, role, user};
 use trilith_state::apply::command::Command;
+use trilith_state::apply::members;
 use trilith_state::auth::{Provider, tokens};
 
 use super::leader_first;
@@ -61,8 +62,7 @@ proposed! {
 pub async fn user_add(handle: &Handle, mut request: pb::AuthUserAddRequest) -> Result<Response, Status> {
     handle.require_root()?;
     if !request.options.is_some_and(|options| options.no_password) {
-        let password = std::mem::take(&mut request.password);
-        request.hashed_password = handle.logins().passwords.hash(password).await?;
+        request.hashed_password = hash_for_log(handle, &mut request.password).await?;
     }
     leader_first::propose(handle, &Command::AuthUserAdd(request)).await
 }
@@ -74,10 +74,21 @@ pub async fn user_change_password(
 ) -> Result<Response, Status> {
     handle.require_root()?;
     if !request.password.is_empty() {
-        let password = std::mem::take(&mut request.password);
-        request.hashed_password = handle.logins().passwords.hash(password).await?;
+        request.hashed_password = hash_for_log(handle, &mut request.password).await?;
     }
     leader_first::propose(handle, &Command::AuthUserChangePassword(request)).await
+}
+
+/// Returns the hash of a password, and clears the password unless a member needs it in the entry. etcd 3.4 ignores
+/// the hash, and would store the empty password. Later releases prefer the hash.
+async fn hash_for_log(handle: &Handle, password: &mut String) -> Result<String, Status> {
+    let hash = handle.logins().passwords.hash(password.clone()).await?;
+
+    let version = members::cluster_version(handle.root().view())?;
+    if !matches!(version.as_deref().and_then(members::parse_version), Some((3, 4, _))) {
+        password.clear();
+    }
+    Ok(hash)
 }
 
 /// Logs a user in. The password is checked here, not through the log. If users or roles have changed by the time the

@@ -3,6 +3,9 @@
 //! A follower that has caught up is larger than its peers until it has compacted and compressed. Meanwhile it must
 //! raise no alarm, even if it restarts or becomes the leader.
 //!
+//! An operator compacts, and disarms NOSPACE right away. The size falls only with a later checkpoint, so a write in
+//! between must not raise the alarm again.
+//!
 //! Tombstones can compress worse than their puts, and exceed the quota alone. The write that lets a compaction remove
 //! them is therefore accepted.
 
@@ -19,6 +22,8 @@ pub(crate) struct QuotaGrace {
     has_resumed_compression: bool,
     /// Whether the store has exceeded the quota as a follower's, and may still become smaller.
     outlasts_election: bool,
+    /// Whether a compaction that was pending under NOSPACE may still lower the size.
+    awaits_compaction: bool,
 }
 
 impl QuotaGrace {
@@ -39,9 +44,15 @@ impl QuotaGrace {
         self.outlasts_election &= store.is_size_provisional();
     }
 
+    pub(crate) fn track_alarm(&mut self, store: &Store, has_no_space_alarm: bool) {
+        self.awaits_compaction |= has_no_space_alarm;
+        self.awaits_compaction &= store.has_pending_compaction();
+    }
+
     /// Whether the member ignores the quota for now.
     pub(crate) fn applies(&self, store: &Store, is_leader: bool) -> bool {
-        store.keeps_tombstones() || (!is_leader || self.outlasts_election) && store.is_size_provisional()
+        let may_wait = !is_leader || self.outlasts_election || self.awaits_compaction;
+        store.keeps_tombstones() || may_wait && store.is_size_provisional()
     }
 }
 

@@ -126,6 +126,31 @@ fn x4_defragmentation_frees_a_small_quota() {
 }
 
 #[test]
+fn a_write_right_after_a_compaction_does_not_raise_the_alarm_again() {
+    let mut node = with_free_quota(1 << 20);
+    let mut rng = Rng::new(1);
+    let mut rewrite = |node: &mut TestNode| {
+        node.try_put(pb::PutRequest { value: rng.bytes(64 << 10).into(), ..put("hot", "") }).is_ok()
+    };
+    while rewrite(&mut node) {
+        node.advance(Duration::from_secs(1));
+    }
+
+    node.compact(node.revision(), true).unwrap();
+    let id = node.handle.status().member_id;
+    alarm(&mut node, AlarmAction::Deactivate, id, AlarmType::Nospace);
+    assert!(rewrite(&mut node));
+    assert_eq!(alarms(&mut node), []);
+
+    // The quota applies again once the compaction is written.
+    let accepted = (0..100).take_while(|_| {
+        node.advance(Duration::from_secs(1));
+        rewrite(&mut node)
+    });
+    assert!(accepted.count() < 16);
+}
+
+#[test]
 fn tombstones_above_the_quota_can_be_compacted() {
     let mut node = with_free_quota(64 << 10);
     let key = [b"k", &Rng::new(1).bytes(100 << 10)[..]].concat().into();

@@ -97,6 +97,7 @@ impl Replica {
     pub(super) fn update_quota_grace(&mut self) {
         let is_follower = !self.is_leader() && !self.group.is_sole_member();
         self.maintenance.quota_grace.update(&mut self.store, self.config.quota, is_follower);
+        self.maintenance.quota_grace.track_alarm(&self.store, self.alarms.is_active(AlarmType::Nospace));
     }
 
     pub(super) fn enforces_quota(&self) -> bool {

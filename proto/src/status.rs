@@ -5,6 +5,9 @@
 
 use std::borrow::Cow;
 
+/// The entry among the errors of a status response while the member's store is damaged.
+pub const STORE_DAMAGED: &str = "trilith: the database file is damaged";
+
 /// gRPC status codes with their names and numbers.
 #[allow(missing_docs)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

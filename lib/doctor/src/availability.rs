@@ -15,7 +15,7 @@ const CHECK_NETWORK: &str =
     "Let each member reach the peer URLs of all others, and trust their certificates.";
 const READ_LOG: &str =
     "Read its log. After its start, a member takes no clients until it has a quorum and has caught up.";
-const CHECK_ON_HOST: &str = "No voter shows whether it is connected to this member. Check on its host whether it runs, and read its log.";
+const CHECK_ON_HOST: &str = "Other members may still reach it. Check on its host whether it runs, and read its log. Then check the network.";
 
 pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Problem> {
     let mut problems =
@@ -193,6 +193,9 @@ fn incomplete(cluster: &Cluster<'_>) -> Option<Problem> {
         return problem(WARNING, "incomplete", "The other members are unknown", evidence, &advice);
     }
 
-    let advice = ["If it asks for a user, repeat with --user. Otherwise read the log of that member."];
+    let advice = [
+        "If it asks for a user or refuses a token, repeat with --user. Otherwise read the log of that member.",
+        "If it has only plain HTTP, add its URL to --endpoints. Otherwise it may not get your login.",
+    ];
     problem(WARNING, "incomplete", "A member could be examined only in part", evidence, &advice)
 }

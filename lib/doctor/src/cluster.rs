@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use trilith_proto::etcdserverpb::{self as pb, StatusResponse};
+use trilith_proto::status::STORE_DAMAGED;
 use trilith_proto::trilithpb::report::Absence;
 use trilith_proto::trilithpb::{LeaderChange, LoggedError, MemberSummary, Report};
 
@@ -122,15 +123,15 @@ impl<'a> Cluster<'a> {
         self.silent.iter().filter(|silent| !silent.is_running)
     }
 
-    /// Whether a voter shows that it has no connection to this member. That `etcdctl doctor` cannot reach it says
-    /// nothing about the cluster's own network.
+    /// Whether the voters show that they have no connection to this member. That `etcdctl doctor` or one voter cannot
+    /// reach it says nothing about the others.
     pub(crate) fn is_missed_by_peers(&self, id: u64) -> bool {
-        let is_voter = |member: &&Member<'a>| !member.status.is_learner;
+        let is_witness = |member: &&Member<'a>| !member.status.is_learner && !member.metrics.0.is_empty();
+        let witnesses: Vec<&Member<'a>> = self.members.iter().filter(is_witness).collect();
+
         // A member has no gauge for a peer that it has never been connected to.
-        let misses = |member: &Member<'a>| {
-            !member.metrics.0.is_empty() && member.metrics.is_connected_to(id) != Some(true)
-        };
-        self.members.iter().filter(is_voter).any(misses)
+        !witnesses.is_empty()
+            && witnesses.iter().all(|member| member.metrics.is_connected_to(id) != Some(true))
     }
 
     /// The address at which `etcdctl doctor` has reached a member. None if a peer has passed its report on.
@@ -145,8 +146,9 @@ impl<'a> Cluster<'a> {
         // from the reports that it passes on.
         let first = self.members.iter().find(|member| std::ptr::eq(member.report, &self.reports[0]));
         let has_tried = |member: &Member<'_>| member.report.backup.is_some() && member.log_end().is_some();
+        let has_read = |member: &Member<'_>| has_tried(member) && member.refusal().is_none();
         self.reports.iter().any(|report| report.proves_quorum)
-            || first.is_some_and(|first| has_tried(first) && first.refusal().is_none())
+            || (first.is_some_and(has_tried) && self.members.iter().any(has_read))
     }
 
     /// Whether the reports come from more than one cluster.
@@ -271,6 +273,12 @@ impl<'a> Member<'a> {
 
     pub(crate) fn is_stalled(&self) -> bool {
         !self.report.stall.is_empty() || self.diverts_clients()
+    }
+
+    /// Severe damage also breaks the metrics, so the status counts too.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.metrics.count("trilith_store_damaged") > 0
+            || self.status.errors.iter().any(|error| error == STORE_DAMAGED)
     }
 
     pub(crate) fn diverts_clients(&self) -> bool {

@@ -41,9 +41,8 @@ fn corruption(cluster: &Cluster<'_>) -> Option<Problem> {
 }
 
 fn damage(cluster: &Cluster<'_>) -> Option<Problem> {
-    let evidence = cluster.evidence(|member| {
-        (member.metrics.count("trilith_store_damaged") > 0).then(|| "its repair has not finished".to_owned())
-    });
+    let evidence =
+        cluster.evidence(|member| member.is_damaged().then(|| "its repair has not finished".to_owned()));
     let advice = [format!("Check its disk. If its log says that the repair fails, see {CORRUPT_MEMBER}.")];
     problem(WARNING, "damage", "A database file is damaged", evidence, &advice)
 }

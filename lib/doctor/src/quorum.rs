@@ -61,7 +61,8 @@ fn advice_without_majority(cluster: &Cluster<'_>) -> Vec<String> {
         advice.extend([
             "If they are lost for good, one survivor must continue alone. The wrong one loses acknowledged writes."
                 .to_owned(),
-            format!("These reports do not show which has the most. To compare them, see {RUNBOOK}."),
+            "These reports do not show which has the most. Keep the data directories of all.".to_owned(),
+            format!("To compare them, see {RUNBOOK}."),
         ]);
         return advice;
     };
@@ -102,8 +103,14 @@ fn describe(cluster: &Cluster<'_>, survivor: &Member<'_>) -> String {
 /// Of the members that have answered, the one that would keep the most writes in a cluster of its own. None if they
 /// cannot be compared, or if another member may be running.
 fn best_survivor<'a>(cluster: &'a Cluster<'a>) -> Option<&'a Member<'a>> {
-    // The end of a stalled member's log may be only in its memory, and the restart would lose it.
-    if has_sign_of_other_member(cluster) || cluster.members.iter().any(Member::is_stalled) {
+    if has_sign_of_other_member(cluster) {
+        return None;
+    }
+
+    // The end of a stalled member's log may be only in its memory, and the restart would lose it. A damaged or
+    // corrupt member may have fewer keys than one with a shorter log.
+    let is_unsound = |member: &Member<'_>| member.is_stalled() || member.is_damaged();
+    if cluster.members.iter().any(is_unsound) || !cluster.alarms("CORRUPT").is_empty() {
         return None;
     }
 
@@ -124,11 +131,13 @@ fn best_survivor<'a>(cluster: &'a Cluster<'a>) -> Option<&'a Member<'a>> {
 fn has_sign_of_other_member(cluster: &Cluster<'_>) -> bool {
     let may_have_data = |absence| matches!(absence, Absence::Unresponsive | Absence::Refused);
     let mut failed_endpoints = cluster.reports.iter().filter(|report| report.id == 0);
-    let mut connected_peers = cluster.members.iter().flat_map(|member| member.metrics.connected_peers());
+    // etcd may show a connection to a peer that has died, so its gauges count only for lack of a member list.
+    let witnesses = cluster.members.iter().filter(|member| member.is_trilith() || cluster.list.is_empty());
+    let mut connected_peers = witnesses.flat_map(|member| member.metrics.connected_peers());
 
     cluster.silent.iter().any(|silent| silent.is_running || may_have_data(silent.absence))
         || failed_endpoints.any(|report| may_have_data(report.absence()))
-        || (cluster.list.is_empty() && connected_peers.any(|id| cluster.member(id).is_none()))
+        || connected_peers.any(|id| cluster.member(id).is_none())
 }
 
 /// Whether the members accept each other. The logs of different restores or foundings cannot be compared.

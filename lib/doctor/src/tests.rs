@@ -1,6 +1,7 @@
 //! Stages each finding in the reports of a healthy cluster. `tests/doctor` gathers reports from real members.
 
 use trilith_proto::etcdserverpb::{Member, ResponseHeader, StatusResponse};
+use trilith_proto::status::STORE_DAMAGED;
 use trilith_proto::trilithpb::member_report::{Progress, Volume};
 use trilith_proto::trilithpb::report::{Absence, KeyHash, LinkFailure};
 use trilith_proto::trilithpb::{Diagnosis, Finding, Report, TaskState, Usage, UsageResponse, Watcher};
@@ -156,6 +157,16 @@ fn a_cluster_in_which_no_member_reads_is_critical() {
 }
 
 #[test]
+fn a_peers_read_proves_a_quorum() {
+    let mut reports = survivors(healthy_trilith());
+    reports.iter_mut().for_each(|report| report.backup = Some(TaskState::default()));
+    status(&mut reports[1]).leader = 3;
+    let findings = diagnose(&reports).findings;
+    assert_eq!(findings[0].check, "cut-off");
+    assert!(findings.iter().all(|finding| finding.check != "quorum"), "{findings:?}");
+}
+
+#[test]
 fn a_cluster_that_reads_but_commits_nothing_is_critical() {
     let mut reports = healthy();
     reports[0].write_failure = "timed out".to_owned();
@@ -165,11 +176,14 @@ fn a_cluster_that_reads_but_commits_nothing_is_critical() {
 }
 
 #[test]
-fn a_learner_is_removed_only_if_a_voter_misses_it() {
+fn a_learner_is_removed_only_if_all_voters_miss_it() {
     let mut reports = healthy();
     reports.pop();
     reports.iter_mut().for_each(|report| report.members[2].is_learner = true);
     assert_eq!(commands(&diagnose(&reports)), ["etcdctl member remove 3"]);
+
+    set_connected(&mut reports[0], 3, true);
+    assert_eq!(commands(&diagnose(&reports)), [""; 0]);
 
     reports.iter_mut().for_each(|report| report.metrics.clear());
     let diagnosis = diagnose(&reports);
@@ -249,6 +263,16 @@ fn no_survivor_is_named_without_evidence() {
     let mut unwritten = survivors(healthy_trilith());
     unwritten[0].stall = "its log hangs".to_owned();
     assert_eq!(chosen_survivor(&unwritten), None);
+
+    for error in [STORE_DAMAGED, "memberID:1 alarm:CORRUPT"] {
+        let mut damaged = survivors(healthy_trilith());
+        status(&mut damaged[0]).errors.push(error.to_owned());
+        assert_eq!(chosen_survivor(&damaged), None, "{error}");
+    }
+
+    let mut connected = survivors(healthy_trilith());
+    set_connected(&mut connected[1], 3, true);
+    assert_eq!(chosen_survivor(&connected), None, "m2 reaches a member that the doctor does not");
 
     let mut apart = survivors(healthy_trilith());
     set_connected(&mut apart[0], 2, false);
@@ -504,6 +528,7 @@ fn troubles_of_one_member() {
     });
     stage("critical corruption", "for m2", |m| status(m).errors.push("memberID:2 alarm:CORRUPT".to_owned()));
     stage("warning damage", "m3", |m| add(m, "trilith_store_damaged 1"));
+    stage("warning damage", "m3", |m| status(m).errors.push(STORE_DAMAGED.to_owned()));
     stage("warning stall", "m3", |m| add(m, "trilith_clients_diverted 1"));
     stage("critical backup-gap", "a gap", |m| add(m, "trilith_backup_gaps_total 1"));
     stage("warning backup", "400 s", |m| add(m, "trilith_backup_age_seconds 400"));

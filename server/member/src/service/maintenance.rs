@@ -40,7 +40,7 @@ pub(super) fn own_status(handle: &Handle) -> Result<StatusResponse, Status> {
     let no_leader = (member_status.leader == 0).then(|| status::NO_LEADER.message.into_owned());
     let alarms: Vec<String> = Alarms::restore(root.view())?.list().map(|found| alarm::text(&found)).collect();
     let disk_full = handle.is_disk_full().then(|| "trilith: no space left on the disk".to_owned());
-    let damaged = handle.is_damaged().then(|| "trilith: the database file is damaged".to_owned());
+    let damaged = handle.is_damaged().then(|| status::STORE_DAMAGED.to_owned());
     let downgrade = downgrade::get(root.view())?;
     let downgrade_info =
         DowngradeInfo { enabled: downgrade.enabled, target_version: downgrade.target_version };

@@ -6,7 +6,7 @@ use trilith_proto::trilithpb::Report;
 use trilith_proto::trilithpb::report::KeyHash;
 
 use super::endpoint::DIAGNOSIS_TIME;
-use super::write_probe::is_denial;
+use super::write_probe::{is_denial, is_failed_login};
 use crate::client::{Client, Config};
 
 /// Completes the report of the only endpoint of `config`. Some member has reached `known_revision` before this call.
@@ -17,6 +17,7 @@ pub(super) async fn add(report: &mut Report, config: &Config, known_revision: i6
 
         let read = read(&client).await;
         match &read {
+            Err(error) if is_failed_login(error) => report.failure.clone_from(error),
             Err(error) if !is_denial(error) => {
                 if report.refusal.is_empty() {
                     report.refusal = format!("a linearizable read fails: {error}");

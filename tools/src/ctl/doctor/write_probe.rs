@@ -2,7 +2,9 @@
 
 use trilith_proto::etcdserverpb::{AlarmRequest, AuthRoleListRequest};
 use trilith_proto::trilithpb::Report;
-use trilith_rpc::status::{PERMISSION_DENIED, USER_EMPTY};
+use trilith_rpc::status::{
+    AUTH_FAILED, AUTH_OLD_REVISION, INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, USER_NOT_FOUND,
+};
 
 use crate::client::Config;
 
@@ -19,6 +21,7 @@ pub(super) async fn add(report: &mut Report, config: &Config) {
             report.proves_quorum = true;
             report.restricted = true;
         }
+        Err(error) if is_failed_login(&error) => report.failure = error,
         Err(error) => {
             report.write_failure = format!("a request that needs the log, as writes do, fails: {error}")
         }
@@ -40,5 +43,10 @@ async fn send(report: &Report, config: &Config) -> Result<(), String> {
 
 /// etcd checks permissions after a request has passed consensus, so a denial is no fault of the member.
 pub(super) fn is_denial(error: &str) -> bool {
-    error == PERMISSION_DENIED.message || error == USER_EMPTY.message
+    [PERMISSION_DENIED, USER_EMPTY, USER_NOT_FOUND].iter().any(|status| status.message == error)
+}
+
+/// Such an error is the caller's, and shows nothing about the member.
+pub(super) fn is_failed_login(error: &str) -> bool {
+    [AUTH_FAILED, AUTH_OLD_REVISION, INVALID_AUTH_TOKEN].iter().any(|status| status.message == error)
 }

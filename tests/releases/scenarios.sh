@@ -273,13 +273,13 @@ bootstrap_led_by_trilith() {
     bootstrap "$TRILITH" "$TRILITH" "$OLD"
 
     # etcd 3.4 hashes the password of an entry itself.
-    local trilith=("$TRILITH/etcdctl" --command-timeout=30s)
+    local client=("$TRILITH/etcdctl" --command-timeout=30s)
     use 1
-    "${trilith[@]}" user add root:first
-    "${trilith[@]}" user grant-role root root
-    "${trilith[@]}" auth enable
+    "${client[@]}" user add root:first
+    "${client[@]}" user grant-role root root
+    "${client[@]}" auth enable
     retry logs_in 3 first
-    "${trilith[@]}" --user=root:first user passwd root --interactive=false <<<second
+    "${client[@]}" --user=root:first user passwd root --interactive=false <<<second
     retry logs_in 3 second
     retry logs_in 2 second
 }

@@ -218,11 +218,24 @@ mod tests {
             format!("{}REM {OTHER}", &OTHER[..100]),
             format!("{} # old\n", OTHER.trim_end()),
             OTHER.replacen('\n', " # disabled: 2026\n", 1),
+            OTHER.replacen('\n', " DISABLED\n", 1),
+            OTHER.replace("-----END", "# disabled: -----END"),
+            OTHER.replace("-----END", "# disabled: 2026\n-----END"),
             OTHER.replace("BEGIN ", "BEGIN DISABLED "),
             OTHER.replace("END CERTIFICATE", "END X"),
         ] {
             std::fs::write(&path, format!("{CA}{altered}")).unwrap();
             assert_eq!(authorities(&path, &mut Usage::default()).unwrap().0.len(), 1, "{altered}");
+        }
+
+        for intact in [
+            OTHER.replace('\n', " "),
+            OTHER.replacen('\n', "", 1),
+            OTHER.replacen('\n', "\nComment: kept\n\n", 1),
+            OTHER.replace("CERTIFICATE", "X.509 CERTIFICATE"),
+        ] {
+            std::fs::write(&path, format!("{CA}{intact}")).unwrap();
+            assert_eq!(authorities(&path, &mut Usage::default()).unwrap().0.len(), 2, "{intact}");
         }
         std::fs::remove_file(path).unwrap();
     }

@@ -11,7 +11,7 @@ pub(crate) const END: &str = "-----END ";
 /// The dashes around the label of a block.
 pub(crate) const DASHES: &str = "-----";
 pub(crate) const ALTERED: &str =
-    "a PEM block has other text on its BEGIN or END line, or their labels differ (repair or remove it)";
+    "a PEM block has other text on its BEGIN or END line or in its body, or two labels (repair or remove it)";
 const LINE_ENDS: [char; 2] = ['\r', '\n'];
 /// The most characters of a label that a message shows.
 const LABEL_CHARS_MAX: usize = 32;
@@ -77,7 +77,7 @@ pub(crate) struct Part {
 
 pub(crate) enum Content {
     Block(Block),
-    /// A block with other text on its BEGIN or END line, or with two labels.
+    /// A block with other text on its BEGIN or END line or in its body, or with two labels.
     Altered(Block),
     /// A block that cannot be decoded, with the reason.
     Damaged(String),
@@ -107,7 +107,7 @@ pub(crate) fn parts(file: &[u8]) -> Vec<Part> {
         let (source, rest) = piece.split_at(end.map_or(piece.len(), |at| at + END.len()));
 
         // The label of the END line belongs to the block.
-        let label_bytes = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != ' ').unwrap_or(rest.len());
+        let label_bytes = rest.find(|c: char| c == '-' || c.is_control()).unwrap_or(rest.len());
         let (end_label, after) = rest.split_at(label_bytes);
         let after = after.trim_start_matches('-');
 
@@ -125,17 +125,25 @@ pub(crate) fn parts(file: &[u8]) -> Vec<Part> {
     parts
 }
 
-/// Whether someone has written on the BEGIN or END line of a block. Pasting and joining files leaves only white space,
-/// quotes, byte-order marks or binary data there.
+/// Whether someone has written in a block, or on its BEGIN or END line. Pasting and joining files leaves only white
+/// space, quotes, byte-order marks or binary data around a block.
 fn has_annotation(before: &str, source: &str, after: &str) -> bool {
     let is_writing = |text: &str| {
         let is_binary = text.contains(|c: char| c.is_ascii_control() && !c.is_whitespace());
         !is_binary && text.contains(|c: char| !c.is_whitespace() && !matches!(c, '"' | '\'' | '\u{feff}'))
     };
 
-    // Any other text after the label breaks the base64, but a colon makes it look like a header.
-    let has_header = source.split(LINE_ENDS).next().is_some_and(|line| line.contains(':'));
-    has_header
+    // Pasting may also join the body to the BEGIN line. In base64, every certificate begins with these letters.
+    let body = source.split_once(DASHES).map_or("", |(_, body)| body);
+    let mut lines = body.split(LINE_ENDS).map(str::trim);
+    let has_suffix = lines.next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with("MI"));
+
+    // Headers precede the base64. Any other text in the body breaks it.
+    let is_header = |line: &str| line.contains(':');
+    let has_late_header = lines.skip_while(|line| line.is_empty() || is_header(line)).any(is_header);
+
+    has_suffix
+        || has_late_header
         || before.rsplit(LINE_ENDS).next().is_some_and(is_writing)
         || after.split(LINE_ENDS).next().is_some_and(is_writing)
 }

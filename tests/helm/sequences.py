@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from release import Mistake, Release, Values, require, wait_until
-from steps import Operator
+from steps import Operator, commands
 
 # The number of releases that run at once. platform.sh gives each its addresses.
 SLOTS = 4
@@ -48,6 +48,19 @@ def member_down(operator: Operator) -> None:
 
     operator.follow(refusal)
     require(operator.upgrade(Values(edition=1)).succeeded, "an upgrade is refused although rollouts are paused")
+
+
+def cured_by_rollout(operator: Operator) -> None:
+    """The notes are written before the rollout, which may cure the pods that they name."""
+    release = operator.release
+    operator.install(Values())
+    operator.upgrade(Values(mistake="image"))
+    notes = operator.upgrade(Values())
+    require(commands(notes.output, " delete pod "), "the notes name no pod")
+
+    ready = release.ready_pods()
+    operator.follow(notes)
+    require(release.ready_pods() == ready, "the notes have deleted a ready pod")
 
 
 def never_ready(operator: Operator) -> None:
@@ -97,11 +110,10 @@ def changed_by_kubectl(operator: Operator) -> None:
 
 
 def post_rendered(operator: Operator) -> None:
-    """A post-renderer changes the image in each upgrade, and Helm keeps the annotation of a restart."""
+    """A post-renderer makes the same change in each upgrade. A restart is an edit, which Helm may undo."""
     release = operator.release
     operator.install(Values())
     require(release.upgrade("--post-renderer=mirror", "--set=podAnnotations.a=b").succeeded, "no post-renderer")
-    release.kubectl("rollout", "restart", f"statefulset/{release.name}")
     release.settle()
 
     operator.lose_node(0)
@@ -109,6 +121,13 @@ def post_rendered(operator: Operator) -> None:
     require(release.upgrade("--post-renderer=mirror").succeeded, "an upgrade that changes no pod is refused")
     release.settle()
     require(release.ready_pods() == ready, "the same post-renderer has restarted pods")
+
+    operator.return_nodes()
+    wait_until("all pods are ready", release.is_rolled_out)
+    release.kubectl("rollout", "restart", f"statefulset/{release.name}")
+    release.settle()
+    operator.lose_node(0)
+    require(MEMBER_DOWN in release.upgrade("--post-renderer=mirror").output, "an upgrade may undo a restart")
 
     release.kubectl("delete", "statefulset", release.name, "--cascade=orphan")
     refusal = release.upgrade("--post-renderer=mirror")
@@ -157,6 +176,7 @@ def rollback_without_space(operator: Operator) -> None:
 KNOWN_SEQUENCES = [
     Sequence("member-down", member_down),
     Sequence("rollback-after-shrinking", rollback_after_shrinking, has_log=True),
+    Sequence("cured-by-rollout", cured_by_rollout),
     Sequence("never-ready", never_ready, has_password=True),
     Sequence("reinstall-with-fewer", reinstall_with_fewer),
     Sequence("changed-by-kubectl", changed_by_kubectl),

@@ -17,8 +17,8 @@ WRITE_INTERVAL_SECONDS = 0.5
 
 
 def commands(output: str, part: str) -> list[str]:
-    """The indented commands that contain the text `part`. A line that ends with && continues."""
-    indented = re.findall(r"^    (kubectl (?:.*&&\n)*.*)", output, re.MULTILINE)
+    """The indented commands that contain the text `part`. A line that ends with && or || continues."""
+    indented = re.findall(r"^    (kubectl (?:.*(?:&&|\|\|)\n)*.*)", output, re.MULTILINE)
     return [command for command in indented if part in command]
 
 
@@ -198,9 +198,10 @@ class Operator:
             require(pauses and release.paste(pauses[0]).succeeded, "a refusal names no way out")
             return False
 
-        for command in commands(result.output, " delete "):
-            if len(release.ready_pods()) < release.values().members:
-                release.paste(command)
+        # The checks of the logs need the pods that the deletions bring.
+        for part in " delete pod ", " delete pvc/":
+            if pasted := commands(result.output, part):
+                release.paste("\n".join(pasted))
                 release.settle()
 
         if len(release.ready_pods()) < release.values().members:

@@ -46,11 +46,11 @@ Only if the cluster has never served: uninstall it, delete its claims, and insta
 this upgrade would stop another member while these pods are not ready: {{ join " " .running.blockers }}.
 {{- if .running.orphaned }}
 Their StatefulSet is missing. Create it again first: upgrade with the chart and the values that the ready pods have.
-Only the sizes and classes in `storage` may differ. If kubectl has edited or restarted the pods, that is refused too.
+Only the sizes and classes in `storage` may differ. If the pods may have been edited, that is refused too.
 Then repair the pods that are down. If you cannot, delete all pods but keep their claims, and upgrade with the same
 number of members. The cluster is down in between.
 {{- else }}
-Wait for them, or repair them. If they need the new values to start, pause rollouts, and upgrade again:
+Wait for them, or repair them. If they need the new values, or the upgrade cannot wait, pause rollouts, and repeat it:
 
     {{ include "trilith.pauseRollouts" .root }}
 
@@ -61,10 +61,12 @@ Do not give that upgrade --force-replace or --force, which end the pause. Its no
 {{- /* Takes `root` and `running`. A rollout waits for the first pod that it replaces, which may need the others. */}}
 {{- define "trilith.advice.unreadyPods" -}}
 {{- $kubectl := include "trilith.kubectl" .root -}}
-Some pods were not ready before this upgrade, and the rollout may never reach them. Delete those that are still not
-ready, so that they start with the new values. Their claims stay.
-
-    {{ $kubectl }} delete pod {{ join " " .running.down }} --ignore-not-found
+Some pods were not ready before this upgrade, and the rollout may never reach them. These commands delete those that
+are still not ready, so that they start with the new values. Their claims stay.
+{{ range .running.down }}
+    {{ $kubectl }} wait --for=condition=Ready --timeout=0 pod/{{ . }} ||
+        {{ $kubectl }} delete pod {{ . }} --ignore-not-found
+{{- end }}
 {{- if and .running.readyPods .running.started }}
 
 A pod exits if the cluster has removed its member. Each of these commands looks for that in the pod's log. Only then

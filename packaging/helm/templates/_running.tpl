@@ -90,39 +90,34 @@ The cluster before this upgrade, as JSON. It is empty if neither a StatefulSet n
 Whether this upgrade is known to leave the ready pods as they are. Takes `root` and `running`.
 
 The checksum shows that the chart renders what it did before. Comparing fields could not show more, since Kubernetes,
-post-renderers and webhooks change them each time. But an edit, which Helm may undo, keeps the checksum. It leaves a
-second pod template with that checksum among the StatefulSet's revisions, which outlive `--cascade=orphan`.
+post-renderers and webhooks change them each time. But Helm may undo any edit by others, depending on flags that no
+template sees. An edit keeps the checksum, so two of the StatefulSet's revisions then share one.
 */}}
 {{- define "trilith.keepsPods" }}
   {{- $wanted := include "trilith.podChecksum" .root }}
-  {{- $orphaned := .running.orphaned }}
-  {{- $restartedAt := "kubectl.kubernetes.io/restartedAt" }}
   {{- $keeps := true }}
 
-  {{- /* Helm leaves the additions of others in a StatefulSet, such as this annotation. A new one lacks them all. */}}
-  {{- range ternary .running.readyPods (list .running.template) $orphaned }}
+  {{- /* Repeated restarts displace the revisions that show other edits. */}}
+  {{- range ternary .running.readyPods (list .running.template) .running.orphaned }}
     {{- $annotations := .metadata.annotations | default dict }}
-    {{- $losesAddition := and $orphaned (hasKey $annotations $restartedAt) }}
-    {{- if or (ne (get $annotations "trilith/pod-checksum") $wanted) $losesAddition }}
-      {{- $keeps = false }}
-    {{- end }}
+    {{- $wasRestarted := hasKey $annotations "kubectl.kubernetes.io/restartedAt" }}
+    {{- if or $wasRestarted (ne (get $annotations "trilith/pod-checksum") $wanted) }}{{ $keeps = false }}{{ end }}
   {{- end }}
 
   {{- if $keeps }}
-    {{- $name := include "trilith.clusterName" .root }}
-    {{- $templates := dict }}
+    {{- $checksums := list }}
+    {{- /* Revisions outlive `--cascade=orphan`, and no two have the same template. */}}
     {{- range (lookup "apps/v1" "ControllerRevision" .root.Release.Namespace "").items }}
-      {{- $checksum := dig "data" "spec" "template" "metadata" "annotations" "trilith/pod-checksum" "" . }}
-      {{- if and $checksum (eq (dig "metadata" "labels" "app" "" .) $name) (or $orphaned (eq $checksum $wanted)) }}
-        {{- $template := .data.spec.template }}
-        {{- $_ := unset $template.metadata.annotations $restartedAt }}
-        {{- if and (hasKey $templates $checksum) (not (deepEqual (get $templates $checksum) $template)) }}
-          {{- $keeps = false }}
-        {{- end }}
-        {{- $_ := set $templates $checksum $template }}
+      {{- if eq (dig "metadata" "labels" "app" "" .) (include "trilith.clusterName" $.root) }}
+        {{- $checksum := dig "data" "spec" "template" "metadata" "annotations" "trilith/pod-checksum" "" . }}
+        {{- $checksums = append $checksums $checksum }}
       {{- end }}
     {{- end }}
-    {{- if and $keeps (hasKey $templates $wanted) }}true{{ end }}
+
+    {{- /* Revisions of earlier charts may hide an addition. Helm keeps that, but a new StatefulSet lacks it. */}}
+    {{- $mayLoseAddition := and .running.orphaned (has "" $checksums) }}
+    {{- $known := compact $checksums }}
+    {{- if and (has $wanted $known) (eq (len (uniq $known)) (len $known)) (not $mayLoseAddition) }}true{{ end }}
   {{- end }}
 {{- end }}
 

@@ -135,7 +135,7 @@ pub(super) async fn user_passwd(session: &Session) -> Result<(), Failure> {
     call_and_report!(session, user_change_password, request, "Password updated")?;
 
     // Unlike for a new user, the server stores no hash of an empty password here.
-    warn_if_blank(&name, &password, "no password logs in as this user any more");
+    warn_if_blank(&name, &password, "no password logs in as this user, except the empty one on etcd 3.4");
     Ok(())
 }
 

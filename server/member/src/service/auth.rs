@@ -13,7 +13,7 @@ use trilith_proto::authpb::permission::Type;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::blocking;
 use trilith_rpc::response::Response;
-use trilith_rpc::status::{self, Status};
+use trilith_rpc::status::{self, Code, Status};
 use trilith_state::apply::auth::{AuthStatus, ROOT, all, role, user};
 use trilith_state::apply::command::Command;
 use trilith_state::apply::members;
@@ -21,6 +21,12 @@ use trilith_state::auth::{Provider, tokens};
 
 use super::leader_first;
 use crate::core::Handle;
+
+const EMPTY_PASSWORD_ON_3_4: Status = Status::new(
+    Code::FailedPrecondition,
+    "trilith: members of etcd 3.4 would let anyone log in as this user; \
+     give a password that is not empty, or finish the migration first",
+);
 
 /// Generates handlers for requests that are proposed unchanged.
 macro_rules! proposed {
@@ -75,6 +81,8 @@ pub async fn user_change_password(
     handle.require_root()?;
     if !request.password.is_empty() {
         request.hashed_password = hash_for_log(handle, &mut request.password).await?;
+    } else if may_have_etcd_3_4(handle)? {
+        return Err(EMPTY_PASSWORD_ON_3_4);
     }
     leader_first::propose(handle, &Command::AuthUserChangePassword(request)).await
 }
@@ -83,12 +91,15 @@ pub async fn user_change_password(
 /// the hash, and would store the empty password. Later releases prefer the hash.
 async fn hash_for_log(handle: &Handle, password: &mut String) -> Result<String, Status> {
     let hash = handle.logins().passwords.hash(password.clone()).await?;
-
-    let version = members::cluster_version(handle.root().view())?;
-    if !matches!(version.as_deref().and_then(members::parse_version), Some((3, 4, _))) {
+    if !may_have_etcd_3_4(handle)? {
         password.clear();
     }
     Ok(hash)
+}
+
+fn may_have_etcd_3_4(handle: &Handle) -> Result<bool, Status> {
+    let version = members::cluster_version(handle.root().view())?;
+    Ok(matches!(version.as_deref().and_then(members::parse_version), Some((3, 4, _))))
 }
 
 /// Logs a user in. The password is checked here, not through the log. If users or roles have changed by the time the

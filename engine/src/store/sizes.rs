@@ -164,14 +164,14 @@ impl Store {
         self.content_bytes().min(self.sizes.counted_bytes)
     }
 
-    /// Whether a compaction is under way, or no checkpoint has its result yet.
-    pub fn has_pending_compaction(&self) -> bool {
-        !self.sizes.compactions.is_empty()
+    /// The revisions of the compactions that are under way, or whose result no checkpoint has yet. Oldest first.
+    pub fn pending_compactions(&self) -> impl Iterator<Item = i64> {
+        self.sizes.compactions.iter().map(|pending| pending.revision)
     }
 
     /// Whether background work may still lower [`Store::quota_bytes`]: a compaction, or a better compression.
     pub fn is_size_provisional(&self) -> bool {
-        self.has_pending_compaction()
+        !self.sizes.compactions.is_empty()
             || self.shrinker.dictionaries.awaits_training(&self.state)
             || self.shrinker.passes.is_requested()
     }

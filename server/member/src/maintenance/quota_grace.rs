@@ -22,8 +22,9 @@ pub(crate) struct QuotaGrace {
     has_resumed_compression: bool,
     /// Whether the store has exceeded the quota as a follower's, and may still become smaller.
     outlasts_election: bool,
-    /// Whether a compaction that was pending under NOSPACE may still lower the size.
-    awaits_compaction: bool,
+    /// The revision of the newest compaction that was pending under NOSPACE, until it is written. Later ones do not
+    /// count, or frequent compactions would suspend the quota.
+    awaited_compaction: Option<i64>,
 }
 
 impl QuotaGrace {
@@ -45,13 +46,17 @@ impl QuotaGrace {
     }
 
     pub(crate) fn track_alarm(&mut self, store: &Store, has_no_space_alarm: bool) {
-        self.awaits_compaction |= has_no_space_alarm;
-        self.awaits_compaction &= store.has_pending_compaction();
+        if has_no_space_alarm {
+            self.awaited_compaction = store.pending_compactions().last();
+        }
+
+        let oldest = store.pending_compactions().next();
+        self.awaited_compaction.take_if(|awaited| oldest.is_none_or(|oldest| oldest > *awaited));
     }
 
     /// Whether the member ignores the quota for now.
     pub(crate) fn applies(&self, store: &Store, is_leader: bool) -> bool {
-        let may_wait = !is_leader || self.outlasts_election || self.awaits_compaction;
+        let may_wait = !is_leader || self.outlasts_election || self.awaited_compaction.is_some();
         store.keeps_tombstones() || may_wait && store.is_size_provisional()
     }
 }
@@ -65,20 +70,47 @@ mod tests {
 
     use super::*;
 
+    fn new_store() -> Store {
+        let options = Options {
+            path: "d/db".into(),
+            disk: Arc::new(SimDisk::new()),
+            cache_bytes: 1 << 20,
+            os_cache_bytes: 0,
+            dirty_bytes_max: 1 << 20,
+            compress: true,
+        };
+        Store::open(options).unwrap()
+    }
+
+    #[test]
+    fn later_compactions_do_not_extend_the_grace_after_an_alarm() {
+        let mut store = new_store();
+        let mut grace = QuotaGrace::default();
+        let compact = |store: &mut Store| {
+            store.txn().put(b"k", b"v", 0).unwrap();
+            store.compact(store.view().revision()).unwrap();
+        };
+
+        compact(&mut store);
+        grace.track_alarm(&store, true);
+        grace.track_alarm(&store, false);
+        assert!(grace.applies(&store, true));
+
+        // The store tracks a bounded number of compactions, so the first one ends, while others are always pending.
+        let awaited = store.view().revision();
+        while store.pending_compactions().next() == Some(awaited) {
+            compact(&mut store);
+            grace.track_alarm(&store, false);
+        }
+        assert!(!grace.applies(&store, true));
+    }
+
     #[test]
     fn a_leader_has_grace_only_for_the_excess_that_it_had_as_a_follower() {
         for (quota_bytes, was_follower, has_grace) in
             [(1000, true, true), (1000, false, false), (1 << 20, true, false)]
         {
-            let options = Options {
-                path: "d/db".into(),
-                disk: Arc::new(SimDisk::new()),
-                cache_bytes: 1 << 20,
-                os_cache_bytes: 0,
-                dirty_bytes_max: 1 << 20,
-                compress: true,
-            };
-            let mut store = Store::open(options).unwrap();
+            let mut store = new_store();
             store.txn().put(b"k", b"v", 0).unwrap();
             let mut grace = QuotaGrace::default();
             assert!(!grace.applies(&store, false));

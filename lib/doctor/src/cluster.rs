@@ -190,9 +190,14 @@ impl<'a> Cluster<'a> {
         alarms.collect()
     }
 
-    /// The leader of the highest term that has one.
+    /// The leader of the highest term that has one. A stalled follower may still name a leader that has stepped down.
     pub(crate) fn leader(&self) -> Option<u64> {
-        let led = self.members.iter().filter(|member| member.status.leader != 0);
+        let is_outdated = |status: &StatusResponse| {
+            let named = self.member(status.leader).map(|leader| leader.status);
+            named.is_some_and(|own| own.leader == 0 && own.raft_term >= status.raft_term)
+        };
+        let led =
+            self.members.iter().filter(|member| member.status.leader != 0 && !is_outdated(member.status));
         Some(
             led.max_by_key(|member| (member.status.raft_term, member.status.leader == member.id))?
                 .status

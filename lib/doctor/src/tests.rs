@@ -157,6 +157,13 @@ fn a_cluster_in_which_no_member_reads_is_critical() {
 }
 
 #[test]
+fn a_leader_that_has_stepped_down_is_not_cut_off() {
+    let mut reports = healthy_trilith();
+    reports[..2].iter_mut().for_each(|report| status(report).leader = 0);
+    assert_found(&diagnose(&reports).findings, "critical quorum", "Enough voters run");
+}
+
+#[test]
 fn a_peers_read_proves_a_quorum() {
     let mut reports = survivors(healthy_trilith());
     reports.iter_mut().for_each(|report| report.backup = Some(TaskState::default()));
@@ -235,6 +242,11 @@ fn the_survivor_has_the_latest_log() {
         set_log_end(&mut reports[0], term, index);
         assert_eq!(chosen_survivor(&reports).as_deref(), Some(expected), "term {term}, index {index}");
     }
+
+    let mut reports = survivors(healthy_trilith());
+    set_log_end(&mut reports[0], 2, 5001);
+    set_connected(&mut reports[0], 9, true);
+    assert_eq!(chosen_survivor(&reports).as_deref(), Some("m1"), "member 9 was removed");
 
     let mut sole = survivors(healthy());
     sole.truncate(1);

@@ -38,7 +38,6 @@ fn invalid_file(path: &Path, reason: impl ToString) -> Error {
 fn certificates(
     path: &Path,
     (blocks, damage): (Vec<pem::Block>, Option<String>),
-    usage: &mut Usage,
 ) -> Result<Vec<CertificateDer<'static>>, Error> {
     // OpenSSL also writes X509 CERTIFICATE and TRUSTED CERTIFICATE. DER has no label.
     let is_certificate = |block: &pem::Block| block.label.is_empty() || block.label.ends_with("CERTIFICATE");
@@ -69,9 +68,6 @@ fn certificates(
         let nothing = || "the file contains no certificate in PEM or DER".to_owned();
         return Err(invalid_file(path, damage.unwrap_or_else(nothing)));
     }
-    for certificate in &found {
-        usage.mark_used(certificate);
-    }
     Ok(found)
 }
 
@@ -82,15 +78,33 @@ pub(crate) fn key_pair(
     provider: &CryptoProvider,
     usage: &mut Usage,
 ) -> Result<CertifiedKey, Error> {
-    let blocks = pem::intact_blocks(&read(cert, usage)?);
-    let chain = certificates(cert, blocks, usage)?;
-    let der = pem::private_key(&read(key, usage)?, key).map_err(|reason| invalid_file(key, reason))?;
-    usage.mark_used(&der);
+    let file = read(cert, usage)?;
+    let mut with_key = |blocks| {
+        let chain = certificates(cert, blocks)?;
+        let der = pem::private_key(&read(key, usage)?, key).map_err(|reason| invalid_file(key, reason))?;
+        usage.mark_used(&der);
+        certified_key(chain, &der, cert, key, provider)
+    };
 
+    // A block with altered markers may be only annotated. If it is in the way, it was meant to be disabled.
+    let pair = with_key(pem::intact_blocks(&file))
+        .or_else(|error| with_key(pem::trusted_blocks(&file)).map_err(|_| error))?;
+    pair.cert.iter().for_each(|certificate| usage.mark_used(certificate));
+    Ok(pair)
+}
+
+/// Pairs a chain with a private key in DER. The paths are for the errors.
+fn certified_key(
+    chain: Vec<CertificateDer<'static>>,
+    der: &[u8],
+    cert: &Path,
+    key: &Path,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, Error> {
     let unusable_key = |reason: &dyn std::fmt::Display| {
         invalid_file(key, format!("the key of the certificate {} cannot be used: {reason}", cert.display()))
     };
-    let own = keys::load(&der, provider.key_provider).map_err(|error| unusable_key(&error))?;
+    let own = keys::load(der, provider.key_provider).map_err(|error| unusable_key(&error))?;
 
     let leaf = parse(&chain[0]).map_err(|error| invalid_file(cert, format!("{error:?}")))?;
     match keys::is_key_pair(&*own, leaf.public_key()) {
@@ -143,7 +157,9 @@ impl Authorities {
 /// Reads a file of trusted CAs.
 pub(crate) fn authorities(path: &Path, usage: &mut Usage) -> Result<Authorities, Error> {
     let blocks = pem::trusted_blocks(&read(path, usage)?);
-    Ok(Authorities::new(certificates(path, blocks, usage)?.into_iter()))
+    let found = certificates(path, blocks)?;
+    found.iter().for_each(|certificate| usage.mark_used(certificate));
+    Ok(Authorities::new(found.into_iter()))
 }
 
 /// The system's trusted CAs. Unreadable ones are ignored, and the result may be empty.
@@ -207,6 +223,24 @@ mod tests {
     }
 
     #[test]
+    fn an_altered_block_in_a_chain_is_skipped_only_if_it_is_in_the_way() {
+        const LEAF: &str = include_str!("../tests/keys/p521/leaf.crt");
+        const OTHER: &str = include_str!("../tests/keys/rsa1024/ca.crt");
+        let key = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/keys/p521/leaf.key");
+        let path = std::env::temp_dir().join(format!("trilith-altered-chain-{}", std::process::id()));
+        for chain in [
+            format!("DISABLED {OTHER}{LEAF}"),
+            format!("{LEAF}{}", OTHER.replacen('\n', " DISABLED\n", 1)),
+            format!("{} # the leaf\n", LEAF.trim_end()),
+        ] {
+            std::fs::write(&path, &chain).unwrap();
+            let pair = key_pair(&path, &key, &crate::cryptography(), &mut Usage::default()).unwrap();
+            assert_eq!(pair.cert.len(), 1, "{chain}");
+        }
+        std::fs::remove_file(path).unwrap();
+    }
+
+    #[test]
     fn a_ca_whose_markers_were_altered_is_not_trusted() {
         const CA: &str = include_str!("../tests/keys/p521/ca.crt");
         const OTHER: &str = include_str!("../tests/keys/rsa1024/ca.crt");
@@ -219,6 +253,8 @@ mod tests {
             format!("{} # old\n", OTHER.trim_end()),
             OTHER.replacen('\n', " # disabled: 2026\n", 1),
             OTHER.replacen('\n', " DISABLED\n", 1),
+            OTHER.replacen('\n', " MIGRATED\n", 1),
+            OTHER.replace('=', "A").replace("-----END", "XXXX-----END"),
             OTHER.replace("-----END", "# disabled: -----END"),
             OTHER.replace("-----END", "# disabled: 2026\n-----END"),
             OTHER.replace("BEGIN ", "BEGIN DISABLED "),

@@ -112,7 +112,7 @@ pub(crate) fn parts(file: &[u8]) -> Vec<Part> {
         let after = after.trim_start_matches('-');
 
         let content = match block(source) {
-            Ok(block) if block.label != end_label || has_annotation(before, source, after) => {
+            Ok(block) if block.label != end_label || has_annotation(&block, before, source, after) => {
                 Content::Altered(block)
             }
             Ok(block) => Content::Block(block),
@@ -127,23 +127,24 @@ pub(crate) fn parts(file: &[u8]) -> Vec<Part> {
 
 /// Whether someone has written in a block, or on its BEGIN or END line. Pasting and joining files leaves only white
 /// space, quotes, byte-order marks or binary data around a block.
-fn has_annotation(before: &str, source: &str, after: &str) -> bool {
+fn has_annotation(block: &Block, before: &str, source: &str, after: &str) -> bool {
     let is_writing = |text: &str| {
         let is_binary = text.contains(|c: char| c.is_ascii_control() && !c.is_whitespace());
         !is_binary && text.contains(|c: char| !c.is_whitespace() && !matches!(c, '"' | '\'' | '\u{feff}'))
     };
 
-    // Pasting may also join the body to the BEGIN line. In base64, every certificate begins with these letters.
-    let body = source.split_once(DASHES).map_or("", |(_, body)| body);
-    let mut lines = body.split(LINE_ENDS).map(str::trim);
-    let has_suffix = lines.next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with("MI"));
+    // Text on the inner side of a marker is either base64 that pasting has joined to it, or a word that spoils it.
+    let body = source.split_once(DASHES).map_or("", |(_, body)| body).trim_end_matches(END);
+    let lines: Vec<&str> = body.split(LINE_ENDS).map(str::trim).collect();
+    let shares_line = [lines.first(), lines.last()].into_iter().flatten().any(|line| !line.is_empty());
 
-    // Headers precede the base64. Any other text in the body breaks it.
-    let is_header = |line: &str| line.contains(':');
-    let has_late_header = lines.skip_while(|line| line.is_empty() || is_header(line)).any(is_header);
+    // Headers follow the BEGIN line, and precede the base64.
+    let is_header = |line: &&str| line.contains(':');
+    let mut after_headers = lines.iter().skip(1).skip_while(|line| line.is_empty() || is_header(line));
+    let has_stray_header = lines.first().is_some_and(is_header) || after_headers.any(is_header);
 
-    has_suffix
-        || has_late_header
+    (shares_line && !is_der(&block.der))
+        || has_stray_header
         || before.rsplit(LINE_ENDS).next().is_some_and(is_writing)
         || after.split(LINE_ENDS).next().is_some_and(is_writing)
 }

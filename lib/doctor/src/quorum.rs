@@ -134,11 +134,8 @@ fn has_sign_of_other_member(cluster: &Cluster<'_>) -> bool {
     // etcd may show a connection to a peer that has died, so its gauges count only for lack of a member list.
     let witnesses = cluster.members.iter().filter(|member| member.is_trilith() || cluster.list.is_empty());
     let mut connected_peers = witnesses.flat_map(|member| member.metrics.connected_peers());
-    // The gauge of a removed member may stay.
-    let is_unheard = |id| match cluster.list {
-        [] => cluster.member(id).is_none(),
-        _ => cluster.silent.iter().any(|silent| silent.listed.id == id),
-    };
+    // Such a peer need not be listed: a survivor may have missed its addition.
+    let is_unheard = |id| cluster.member(id).is_none();
 
     cluster.silent.iter().any(|silent| silent.is_running || may_have_data(silent.absence))
         || failed_endpoints.any(|report| may_have_data(report.absence()))

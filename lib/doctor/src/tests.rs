@@ -246,7 +246,7 @@ fn the_survivor_has_the_latest_log() {
     let mut reports = survivors(healthy_trilith());
     set_log_end(&mut reports[0], 2, 5001);
     set_connected(&mut reports[0], 9, true);
-    assert_eq!(chosen_survivor(&reports).as_deref(), Some("m1"), "member 9 was removed");
+    assert_eq!(chosen_survivor(&reports), None, "the survivors have missed the addition of member 9");
 
     let mut sole = survivors(healthy());
     sole.truncate(1);

@@ -77,6 +77,10 @@ impl Transport {
         }
 
         let ids: HashSet<u64> = members.iter().map(|member| member.id).collect();
+        for removed in known.peers.values().filter(|running| !ids.contains(&running.peer.id)) {
+            // The doctor takes a connection to an unlisted member for a sign that the member list is outdated.
+            removed.peer.metrics.active.set(0);
+        }
         known.peers.retain(|id, _| ids.contains(id));
         known.remotes.retain(|id, _| !registry.link.is_removed(*id));
 

@@ -15,7 +15,7 @@ const CHECK_NETWORK: &str =
     "Let each member reach the peer URLs of all others, and trust their certificates.";
 const READ_LOG: &str =
     "Read its log. After its start, a member takes no clients until it has a quorum and has caught up.";
-const CHECK_ON_HOST: &str = "Other members may still reach it. Check on its host whether it runs, and read its log. Check the network.";
+const CHECK_ON_HOST: &str = "Others may still reach it. Check on its host whether it runs, and read its log.";
 
 pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Problem> {
     let mut problems =

@@ -68,7 +68,7 @@ impl Usage {
                 }
                 Content::Block(block) => found.push(format!("line {line}: {}", unused_block(&block.label))),
                 Content::Altered(block) if self.used.contains(&block.der) => {}
-                Content::Altered(_) => found.push(format!("line {line}: {}", pem::ALTERED)),
+                Content::Altered(block) => found.push(format!("line {line}: {}", pem::altered(&block))),
                 Content::Damaged(error) => found.push(format!("line {line}: {error}")),
                 Content::Text(text) => {
                     if let Some((offset, reason)) = find_data(&text, Encoding::of(file)) {

@@ -10,8 +10,6 @@ const BEGIN: &str = "-----BEGIN ";
 pub(crate) const END: &str = "-----END ";
 /// The dashes around the label of a block.
 pub(crate) const DASHES: &str = "-----";
-pub(crate) const ALTERED: &str =
-    "a PEM block has other text on its BEGIN or END line or in its body, or two labels (repair or remove it)";
 const LINE_ENDS: [char; 2] = ['\r', '\n'];
 /// The most characters of a label that a message shows.
 const LABEL_CHARS_MAX: usize = 32;
@@ -48,11 +46,20 @@ pub(crate) fn intact_blocks(file: &[u8]) -> (Vec<Block>, Option<String>) {
 pub(crate) fn trusted_blocks(file: &[u8]) -> (Vec<Block>, Option<String>) {
     let mut parts = parts(file);
     for part in &mut parts {
-        if matches!(part.content, Content::Altered(_)) {
-            part.content = Content::Damaged(ALTERED.to_owned());
+        if let Content::Altered(block) = &part.content {
+            part.content = Content::Damaged(altered(block));
         }
     }
     collect_blocks(parts)
+}
+
+/// Why an altered block is not used.
+pub(crate) fn altered(block: &Block) -> String {
+    format!(
+        "the PEM block {} is not used: it has other text on its BEGIN or END line or in its body, or two labels \
+         (repair or remove it)",
+        printable_label(&block.label)
+    )
 }
 
 fn collect_blocks(parts: Vec<Part>) -> (Vec<Block>, Option<String>) {

@@ -36,7 +36,7 @@ def not_serving(cluster: Cluster, endpoint: Host) -> set[str]:
 def serves(host: Host) -> bool:
     # The list of alarms goes through the log like a write, but changes nothing that the oracle tracks.
     has_read = host.call("kv/range", {"key": encode("none")}) is not None
-    return has_read and host.call("maintenance/alarm", {}) is not None
+    return has_read and host.call("maintenance/alarm", {"action": "GET"}) is not None
 
 
 def examine(cluster: Cluster, endpoint: Host) -> set[str]:

@@ -282,6 +282,9 @@ bootstrap_led_by_trilith() {
     "${client[@]}" --user=root:first user passwd root --interactive=false <<<second
     retry logs_in 3 second
     retry logs_in 2 second
+
+    # Only 3.4 would store the empty password.
+    [ "$RELEASE" = 3.4 ] || return 0
     { "${client[@]}" --user=root:second user passwd root --interactive=false <<<'' 2>&1 || true; } |
         grep 'would let anyone log in'
     logs_in 3 second
